@@ -18,6 +18,7 @@ mod exchange;
 mod http1;
 mod http2;
 mod http3;
+mod linger;
 mod metered;
 mod no_content;
 pub(crate) mod plain;
@@ -56,7 +57,7 @@ use crate::http::body::ClientBody;
 use crate::http::compression::CompressorSlots;
 use crate::http::headers::{ForgeryFilter, Forwarding};
 use crate::http::respond::ForwardError;
-use crate::metrics::RefusedRequest;
+use crate::metrics::{Cut, RefusedRequest};
 use crate::peers::client_identity::ClientIdentity;
 use crate::peers::clients::Clients;
 use crate::peers::connection::{ClientConnection, Protocol};
@@ -94,7 +95,7 @@ pub(crate) struct Forwarder {
     http1: Http1Builder,
     http2: h2::server::Builder,
     streams: StreamPacer,
-    /// How long a stream waits for the client's flow control window.
+    /// How long a stream waits while its window is closed, or its connection delivers nothing.
     stream_stall: Duration,
     upstreams: Upstreams,
     compressors: CompressorSlots,
@@ -417,7 +418,10 @@ impl NewConnection {
             // The future is boxed because few connections need it.
             Box::pin(tunnel.run(stall, drained)).await;
         } else if let Some(upgrade) = last_upgrade.take() {
-            Box::pin(tunnel::close_declined(upgrade)).await;
+            let closing = Box::pin(tunnel::close_declined(upgrade));
+            let controls = Controls::close_only(|| {});
+            let result = Box::pin(drive(closing, controls, &client, &limits, &shutdown)).await;
+            client.with_latest_settings().finish(result);
         }
     }
 
@@ -447,9 +451,19 @@ impl Client {
             self.refused(&Refusal::timeout());
         }
         if let Err(reason) = result {
+            match reason {
+                ServeError::Stalled => self.record_cut(Cut::Stall),
+                ServeError::PingTimeout => self.record_cut(Cut::Ping),
+                ServeError::DrainTimeout => self.record_cut(Cut::Drain),
+                _ => {}
+            }
             debug!(client = %self.connection.remote, %reason, "connection ended early");
         }
         self.close_upstream_connections();
+    }
+
+    fn record_cut(&self, cut: Cut) {
+        self.recorder.record_cut(&self.connection, cut);
     }
 
     /// Wraps `io` in the layer that meters and inspects its bytes.

@@ -32,6 +32,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(crate) use abuses::Abuse;
 pub(crate) use acme::AcmeMetrics;
+pub(crate) use connections::Cut;
 pub(crate) use counters::Counters;
 pub(crate) use evictions::Evictions;
 pub(crate) use handshakes::HandshakeResult;

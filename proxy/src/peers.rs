@@ -7,5 +7,6 @@ pub(crate) mod clients;
 pub(crate) mod connection;
 pub(crate) mod postgres;
 pub(crate) mod proxy_protocol;
+pub(crate) mod send_queue;
 pub(crate) mod socket;
 pub(crate) mod transport;

@@ -1,9 +1,11 @@
-//! A safe wrapper of `SIOCOUTQ` (see `tcp(7)`), which neither rustix nor socket2 has. Linux only.
+//! Safe wrappers of `SIOCOUTQ` and `TCP_INFO` (see `tcp(7)`), which neither rustix nor socket2 has.
+//! Linux only.
 
-#![allow(unsafe_code, reason = "one ioctl")]
+#![allow(unsafe_code, reason = "two system calls")]
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::time::Duration;
 
 /// Returns how many bytes were written to a TCP socket and not yet acknowledged by its peer. A FIN
 /// counts as one byte.
@@ -19,4 +21,40 @@ pub fn unacknowledged(socket: impl AsFd) -> io::Result<u32> {
         return Err(io::Error::last_os_error());
     }
     Ok(count.unsigned_abs())
+}
+
+/// The state of the sending side of a TCP socket.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct SendState {
+    /// The bytes that the peer has acknowledged since the connection was opened.
+    pub acknowledged: u64,
+    /// Whether the peer has acknowledged all bytes that were written.
+    pub is_empty: bool,
+    /// The time since data was last sent, or since the last ACK arrived, whichever is longer.
+    pub quiet: Duration,
+}
+
+/// Returns the state of a TCP socket that another object owns. It only reads counters, so a stale
+/// descriptor gives an error or another socket's state, and has no effect.
+///
+/// # Errors
+///
+/// If the descriptor is not that of a TCP socket.
+pub fn send_state(socket: RawFd) -> io::Result<SendState> {
+    // SAFETY: all fields of `tcp_info` are integers.
+    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
+    let mut len = size_of_val(&info) as libc::socklen_t;
+    let value = (&raw mut info).cast();
+    // SAFETY: the kernel writes at most `len` bytes to `value`, which points to that many.
+    if unsafe { libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, value, &raw mut len) }
+        < 0
+    {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(SendState {
+        acknowledged: info.tcpi_bytes_acked,
+        is_empty: info.tcpi_unacked == 0 && info.tcpi_notsent_bytes == 0,
+        quiet: Duration::from_millis(info.tcpi_last_data_sent.max(info.tcpi_last_ack_recv).into()),
+    })
 }

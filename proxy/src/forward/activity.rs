@@ -12,6 +12,7 @@ use super::http2::raw_paths::RawPaths;
 
 use crate::http::body::SendBuffer;
 use crate::peers::abuse::Abuse;
+use crate::peers::send_queue::SendQueue;
 
 /// Tracks what a client connection is doing, and since when. Timeouts are computed from this, so
 /// requests need no timers of their own.
@@ -33,8 +34,14 @@ pub(super) struct Activity {
     waiting_since: AtomicU64,
     /// When the first byte of the next request arrived; 0 if none has arrived.
     head_since: AtomicU64,
-    /// When bytes were last sent or received.
-    last_transfer: AtomicU64,
+    last_read: AtomicU64,
+    last_write: AtomicU64,
+    /// The last known state of the [`Delivery`].
+    last_delivery: AtomicU64,
+    undelivered: AtomicBool,
+    /// Whether h2 has open streams. It keeps the end of a response until the window opens.
+    has_streams: AtomicBool,
+    pub(super) send_queue: SendQueue,
     /// The longest `stall` timeout among the sites of its requests.
     stall: AtomicU64,
     /// The index of the abuse that closed the connection, plus one; 0 if there was none.
@@ -73,9 +80,18 @@ pub(super) enum Waiting {
     Head(Instant),
     /// The next request.
     NextRequest(Instant),
-    /// Progress on in-flight requests. Holds the time of the last transfer, and the longest `stall`
-    /// timeout of the requests' sites.
+    /// Progress on requests whose responses are not delivered yet. Holds the time of the last
+    /// progress, and the longest `stall` timeout of the requests' sites.
     Exchange(Instant, Duration),
+}
+
+/// The delivery of the parts of responses that were written to a TCP connection.
+#[derive(Clone, Copy)]
+pub(super) struct Delivery {
+    /// Whether the client has acknowledged all of them.
+    pub(super) is_complete: bool,
+    /// When it last acknowledged any, or the wait for that began.
+    pub(super) last_progress: Instant,
 }
 
 impl Activity {
@@ -89,7 +105,12 @@ impl Activity {
             upgraded: AtomicBool::new(false),
             waiting_since: AtomicU64::new(0),
             head_since: AtomicU64::new(0),
-            last_transfer: AtomicU64::new(0),
+            last_read: AtomicU64::new(0),
+            last_write: AtomicU64::new(0),
+            last_delivery: AtomicU64::new(0),
+            undelivered: AtomicBool::new(false),
+            has_streams: AtomicBool::new(false),
+            send_queue: SendQueue::default(),
             stall: AtomicU64::new(0),
             abuse: AtomicU8::new(0),
             requests: AtomicU32::new(0),
@@ -107,19 +128,68 @@ impl Activity {
     }
 
     pub(super) fn waiting(&self) -> Waiting {
-        let head = self.head_since.load(Relaxed);
+        let Delivery { is_complete: is_delivered, last_progress: last_delivery } = self.delivery();
+        let since = |timestamp| self.instant_of(timestamp).max(last_delivery);
+        let stall = Duration::from_nanos(self.stall.load(Relaxed));
         if self.in_flight.load(Relaxed) > 0 {
-            Waiting::Exchange(
-                self.instant_of(&self.last_transfer),
-                Duration::from_nanos(self.stall.load(Relaxed)),
-            )
+            let sent = if is_delivered { since(&self.last_write) } else { last_delivery };
+            Waiting::Exchange(sent.max(since(&self.last_read)), stall)
         } else if !self.served.load(Relaxed) {
             Waiting::FirstRequest(self.start)
-        } else if head > 0 {
-            Waiting::Head(self.instant_of(&self.head_since))
+        } else if !is_delivered {
+            Waiting::Exchange(last_delivery, stall)
+        } else if self.has_streams.load(Relaxed) {
+            Waiting::Exchange(since(&self.waiting_since), stall)
+        } else if self.head_since.load(Relaxed) > 0 && !self.closing.load(Relaxed) {
+            Waiting::Head(since(&self.head_since))
         } else {
-            Waiting::NextRequest(self.instant_of(&self.waiting_since))
+            Waiting::NextRequest(since(&self.waiting_since))
         }
+    }
+
+    /// Returns the current state, which may cost a system call.
+    pub(super) fn delivery(&self) -> Delivery {
+        if self.undelivered.load(Relaxed) {
+            let sample = self.send_queue.sample();
+            if let Some(time) = sample.progress {
+                self.last_delivery.fetch_max(self.timestamp_of(time), Relaxed);
+            }
+            if sample.is_empty {
+                self.last_delivery.fetch_max(self.last_write.load(Relaxed), Relaxed);
+                self.undelivered.store(self.unflushed.load(Relaxed), Relaxed);
+            }
+        }
+        Delivery {
+            is_complete: !self.undelivered.load(Relaxed),
+            last_progress: self.instant_of(&self.last_delivery),
+        }
+    }
+
+    /// Records that a part of a response was written. Other frames don't keep a connection open.
+    pub(super) fn mark_undelivered(&self) {
+        if !self.undelivered.load(Relaxed) {
+            self.undelivered.store(true, Relaxed);
+            self.last_delivery.store(self.now(), Relaxed);
+        }
+    }
+
+    /// Records that the last read returned flow control credit, so the client is still consuming
+    /// data that its kernel has acknowledged.
+    pub(super) fn record_credit(&self) {
+        self.last_delivery.fetch_max(self.last_read.load(Relaxed), Relaxed);
+    }
+
+    pub(super) fn set_has_streams(&self, has_streams: bool) {
+        if has_streams && !self.has_streams.load(Relaxed) {
+            self.waiting_since.store(self.last_read.load(Relaxed), Relaxed);
+        }
+        self.has_streams.store(has_streams, Relaxed);
+    }
+
+    /// The end of the last request, unless one is in flight or there was none.
+    pub(super) fn idle_since(&self) -> Option<Instant> {
+        (self.in_flight.load(Relaxed) == 0 && self.served.load(Relaxed))
+            .then(|| self.instant_of(&self.waiting_since))
     }
 
     /// Completes when the first request has arrived.
@@ -236,7 +306,9 @@ impl Activity {
 
     /// Whether an HTTP/1 client has sent only a part of a request's head.
     pub(super) fn has_partial_head(&self) -> bool {
-        self.within_request.load(Relaxed) && self.in_flight.load(Relaxed) == 0
+        self.within_request.load(Relaxed)
+            && self.in_flight.load(Relaxed) == 0
+            && !self.closing.load(Relaxed)
     }
 
     /// Returns the request paths that were replaced by placeholders before h2 saw them.
@@ -286,7 +358,7 @@ impl Activity {
 
     /// Milliseconds from the start of the connection to the last transfer.
     pub(super) fn last_transfer_millis(&self) -> u64 {
-        self.last_transfer.load(Relaxed) / 1_000_000
+        self.last_read.load(Relaxed).max(self.last_write.load(Relaxed)) / 1_000_000
     }
 
     fn instant_of(&self, timestamp: &AtomicU64) -> Instant {
@@ -294,16 +366,25 @@ impl Activity {
     }
 
     fn now(&self) -> u64 {
-        u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX).max(1)
+        self.timestamp_of(Instant::now())
     }
 
-    /// Records a read or a write, and returns the time since the previous one.
+    fn timestamp_of(&self, time: Instant) -> u64 {
+        u64::try_from((time - self.start).as_nanos()).unwrap_or(u64::MAX).max(1)
+    }
+
     #[inline]
-    pub(super) fn record_transfer(&self, read: bool) -> Duration {
+    pub(super) fn record_write(&self) {
+        self.last_write.store(self.now(), Relaxed);
+    }
+
+    /// Records a read, and returns the time since the previous one.
+    #[inline]
+    pub(super) fn record_read(&self) -> Duration {
         let now = self.now();
-        let previous = self.last_transfer.load(Relaxed);
-        self.last_transfer.store(now, Relaxed);
-        if read && self.in_flight.load(Relaxed) == 0 && self.head_since.load(Relaxed) == 0 {
+        let previous = self.last_read.load(Relaxed);
+        self.last_read.store(now, Relaxed);
+        if self.in_flight.load(Relaxed) == 0 && self.head_since.load(Relaxed) == 0 {
             self.head_since.store(now, Relaxed);
         }
         Duration::from_nanos(now.saturating_sub(previous))

@@ -70,6 +70,8 @@ pub(super) enum ServeError {
     HeadTimeout,
     #[error("no data was transferred before the timeout")]
     Stalled,
+    #[error("the client did not answer a ping")]
+    PingTimeout,
     #[error("the client did not close after it was asked to")]
     CloseTimeout,
     #[error("the connection did not finish within timeouts.drain")]
@@ -215,10 +217,13 @@ where
             Event::Ended(result) => return Ok(result?),
             Event::Timer => {
                 let now = Instant::now();
-                if drain_deadline.is_some_and(|deadline| deadline <= now) {
-                    return Err(ServeError::DrainTimeout);
-                }
                 let waiting = activity.waiting();
+                if drain_deadline.is_some_and(|deadline| deadline <= now) {
+                    return Err(match waiting {
+                        Waiting::Exchange(..) => ServeError::DrainTimeout,
+                        _ => ServeError::CloseTimeout,
+                    });
+                }
                 let mut close_at = (drained && !closing).then(|| limits.idle_end(client, now));
                 if close_at.take_if(|time| *time <= now).is_some() {
                     closing = true;
@@ -226,12 +231,7 @@ where
                 }
                 match limits.check(waiting, now) {
                     Action::Wait(until) => {
-                        let idle_since = match waiting {
-                            Waiting::NextRequest(since) => Some(since),
-                            Waiting::Head(since) if !limits.any_byte_starts_head => Some(since),
-                            _ => None,
-                        };
-                        let next_check = match idle_since {
+                        let next_check = match activity.idle_since() {
                             Some(since) if now - since >= HIBERNATE_AFTER => {
                                 hibernate(connection.as_mut());
                                 limits.check_interval()

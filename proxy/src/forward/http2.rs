@@ -13,6 +13,7 @@ mod pacer;
 pub(super) mod raw_paths;
 mod replay;
 mod request;
+mod send_windows;
 mod shared_io;
 #[cfg(test)]
 mod tests;
@@ -24,7 +25,6 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use h2::Reason;
 use h2::server::{Builder, Connection, Handshake};
 use tokio::io::AsyncWrite;
 
@@ -144,11 +144,11 @@ impl Http2 {
                 }
                 State::Serving(serving) => {
                     let Serving { connection, keep_alive } = &mut **serving;
+                    let is_active = || self.io.take_activity() || !needs_ping(&self.client);
                     if let Some(pinging) = keep_alive
-                        && pinging.poll_dead(cx, || self.io.take_activity()).is_ready()
+                        && pinging.poll_dead(cx, is_active).is_ready()
                     {
-                        *keep_alive = None;
-                        connection.abrupt_shutdown(Reason::NO_ERROR);
+                        return Poll::Ready(Err(ServeError::PingTimeout));
                     }
                     let receiver = self.io.receiver();
                     while let Poll::Ready(accepted) = connection.poll_accept(cx) {
@@ -162,8 +162,10 @@ impl Http2 {
                             client,
                             request: (head, body),
                             reply,
+                            io: self.io.downgrade(),
                         });
                     }
+                    self.client.activity.set_has_streams(connection.has_streams());
                     ready!(receiver.poll_update(|size| connection.set_target_window_size(size)));
                 }
                 State::Hibernating => {
@@ -198,4 +200,13 @@ impl Future for Http2 {
             _ => polled,
         }
     }
+}
+
+/// Whether only a ping can show that the client of a request is alive. While a response is being
+/// delivered, a ping would wait behind it, and the `stall` timeout applies instead.
+fn needs_ping(client: &Client) -> bool {
+    let delivery = client.activity.delivery();
+    client.activity.idle_since().is_none()
+        && delivery.is_complete
+        && delivery.last_progress.elapsed() >= client.forwarder.timeouts.idle / 2
 }

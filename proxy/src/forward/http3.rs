@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep};
 use super::drive::{ConnectionTimeouts, Controls, drive};
 use super::{Client, NewConnection};
 use crate::boxed;
+use crate::metrics::Cut;
 use crate::peers::abuse::Abuse;
 use crate::peers::connection::Protocol;
 use crate::quic::{self, StreamError};
@@ -85,7 +86,7 @@ impl NewConnection {
             }
             let _ = shared.quic.poll_packets(cx);
             // Each stream has its own timers, so the connection never counts as stalled.
-            activity.record_transfer(false);
+            activity.record_write();
             requests.as_mut().poll(cx)
         }));
         let controls = Controls::close_only(|| closing.notify_one());
@@ -133,7 +134,12 @@ async fn accept(shared: &Rc<Shared>, closing: &Notify) -> Result<(), Error> {
             accepted = poll_fn(|cx| quic.poll_accept_bi(cx)) => {
                 let (mut send, mut recv) = match accepted {
                     Ok(stream) => stream,
-                    Err(reason) => return shared.outcome(reason),
+                    Err(reason) => {
+                        if reason == ConnectionError::TimedOut && !requests.is_empty() {
+                            shared.client.record_cut(Cut::Ping);
+                        }
+                        return shared.outcome(reason);
+                    }
                 };
                 if matches!(phase, Phase::Open | Phase::FirstGoaway) {
                     next_stream = send.id() + 4;

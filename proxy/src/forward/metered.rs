@@ -1,7 +1,6 @@
 //! The I/O layer between the client connection and hyper or h2, which meters, inspects and rewrites
 //! bytes.
 
-use std::future::Future;
 use std::io;
 use std::mem::MaybeUninit;
 use std::net::IpAddr;
@@ -13,7 +12,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::time::{Sleep, sleep};
 use tracing::debug;
 
 use super::activity::Activity;
@@ -21,22 +19,13 @@ use super::client_stream::BoxedStream;
 use super::http1::inspect::Inspector;
 use super::http1::refusal::hyper_error_response_len;
 use super::http2::inspect::{Http2Inspector, Received, Refused};
+use super::linger::{Linger, Until};
 use super::raw_target::percent_encode;
 use crate::metrics::RefusedRequest;
 use crate::observe::refused_requests::RefusedRequests;
 use crate::pace::Pace;
 use crate::peers::transport::{RecordPosition, Transport};
 use crate::slices::{append, poll_write_plaintext, poll_write_slices, wipe};
-
-/// How long to keep reading and discarding input after the last byte was sent (lingering close).
-const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How many bytes from a flooding client are discarded while lingering. This gives the client time
-/// to read the `GOAWAY` without letting the flood continue.
-const MAX_FLOOD_LINGER_BYTES: usize = 256 * 1024;
-
-/// The maximum number of reads before yielding to other connections.
-const MAX_READS_PER_POLL: usize = 16;
 
 /// The maximum size of the read that wakes a hibernating connection.
 pub(super) const FIRST_READ_SIZE: usize = 8192;
@@ -47,9 +36,7 @@ const SLOW_UPLOAD_PAUSE: Duration = Duration::from_millis(200);
 /// The most bytes that are joined: as many as rustls accepts at once.
 const MAX_JOINED: usize = 64 * 1024;
 
-/// A client connection that records transfer times and uses a lingering close. Closing a socket
-/// while the client is still sending resets the connection, and the client may lose a response such
-/// as `413 Content Too Large` (RFC 9112, section 9.6).
+/// A client connection that records transfer times, and [lingers](Linger) when it is shut down.
 pub(super) struct Metered {
     io: BoxedStream,
     activity: Arc<Activity>,
@@ -97,13 +84,12 @@ enum Closing {
     No,
     /// Sending a final message. Holds its bytes and the number already sent.
     Sending(Vec<u8>, usize),
-    /// The write side is shut down. Input is discarded until the client closes, the timer fires, or
-    /// this many bytes have arrived.
-    Lingering(Pin<Box<Sleep>>, usize),
+    Lingering(Linger),
 }
 
 impl Metered {
     pub(super) fn new(io: BoxedStream, activity: Arc<Activity>, inspection: Inspection) -> Self {
+        activity.send_queue.set_socket(io.tcp());
         Self {
             io,
             activity,
@@ -119,6 +105,10 @@ impl Metered {
             closing: Closing::No,
             pace: Pace::for_upload(),
         }
+    }
+
+    pub(super) fn activity(&self) -> &Activity {
+        &self.activity
     }
 
     /// Pushes bytes back, so that the next read returns them.
@@ -144,6 +134,7 @@ impl Metered {
 
     /// Sets the final message to send before the connection is closed.
     pub(super) fn set_final_message(&mut self, message: Vec<u8>) {
+        self.activity.mark_undelivered();
         self.closing = Closing::Sending(message, 0);
     }
 
@@ -229,19 +220,20 @@ impl Metered {
         self.unread(bytes);
     }
 
-    /// Whether the client may still be sending a request that is no longer wanted.
-    fn may_still_send(&self) -> bool {
-        let is_within_request = matches!(
-            &self.inspection,
-            Inspection::Http1(inspector) if inspector.is_within_request()
-        );
-        // A tunnel still relays what its client sends after a half-close.
-        !self.activity.is_upgraded() && (self.activity.may_still_send() || is_within_request)
-    }
-
-    /// Whether the connection is closed because the HTTP/2 client flooded.
-    fn is_flood(&self) -> bool {
-        matches!(&self.inspection, Inspection::Http2(http2, _) if http2.guard().abuse().is_some())
+    /// Returns how long to linger. A tunnel still relays what its client sends after a half-close.
+    fn linger_until(&self) -> Option<Until> {
+        Some(match &self.inspection {
+            Inspection::Http1(inspector) if !self.activity.is_upgraded() => {
+                if self.activity.may_still_send() || inspector.is_within_request() {
+                    Until::Silent
+                } else {
+                    Until::Delivered
+                }
+            }
+            Inspection::Http2(inspector, _) if inspector.is_graceful() => Until::Closed,
+            Inspection::Http2(..) => Until::ErrorRead,
+            Inspection::Http1(_) | Inspection::Nothing => return None,
+        })
     }
 
     /// Returns the initial closing state. A flooding HTTP/2 client is sent a `GOAWAY` with the
@@ -261,9 +253,12 @@ impl Metered {
         written: Poll<io::Result<usize>>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if matches!(self.inspection, Inspection::Http1(_)) {
+            self.activity.mark_undelivered();
+        }
         if let Poll::Ready(Ok(count @ 1..)) = written {
             self.delays_acks = true;
-            self.activity.record_transfer(false);
+            self.activity.record_write();
             self.activity.mark_written();
             if let Inspection::Http2(inspection, reporter) = &mut self.inspection {
                 let mut remaining = count;
@@ -353,7 +348,7 @@ impl Metered {
             }
             let rest = self.released[written..].to_vec();
             wipe(std::mem::replace(&mut self.released, rest));
-            self.activity.record_transfer(false);
+            self.activity.record_write();
         }
         Poll::Ready(Ok(()))
     }
@@ -395,6 +390,7 @@ impl Metered {
 
 impl Drop for Metered {
     fn drop(&mut self) {
+        self.activity.send_queue.set_socket(None);
         wipe(std::mem::take(&mut self.released));
     }
 }
@@ -434,7 +430,7 @@ impl AsyncRead for Metered {
         loop {
             let read = self.poll_receive(cx, buffer);
             if buffer.filled().len() > before {
-                let pause = self.activity.record_transfer(true);
+                let pause = self.activity.record_read();
                 self.has_paused |= self.is_bulk && pause >= SLOW_UPLOAD_PAUSE;
                 self.inspect(buffer, before)?;
                 if buffer.filled().len() == before && self.refused.is_none() {
@@ -535,12 +531,11 @@ impl AsyncWrite for Metered {
             return Poll::Ready(Ok(()));
         }
         ready!(self.poll_write_released(cx))?;
-        let is_flood = self.is_flood();
-        let may_still_send = is_flood || self.may_still_send();
+        let until = self.linger_until();
         if matches!(self.closing, Closing::No) {
             self.closing = self.close();
         }
-        let Self { io, closing, .. } = &mut *self;
+        let Self { io, closing, activity, .. } = &mut *self;
         if let Closing::Sending(frame, sent) = closing {
             while *sent < frame.len() {
                 match ready!(Pin::new(&mut *io).poll_write(cx, &frame[*sent..]))? {
@@ -549,34 +544,15 @@ impl AsyncWrite for Metered {
                 }
             }
         }
-        let (timer, remaining) = match closing {
-            Closing::Lingering(timer, remaining) => (timer, remaining),
-            Closing::No | Closing::Sending(..) => {
-                io.prepare_shutdown();
-                ready!(Pin::new(&mut *io).poll_shutdown(cx))?;
-                if !may_still_send {
-                    return Poll::Ready(Ok(()));
-                }
-                let max = if is_flood { MAX_FLOOD_LINGER_BYTES } else { usize::MAX };
-                *closing = Closing::Lingering(Box::pin(sleep(LINGER_TIMEOUT)), max);
-                return self.poll_shutdown(cx);
-            }
-        };
-        if timer.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(Ok(()));
+        if let Closing::Lingering(linger) = closing {
+            return linger.poll(cx, io, activity).map(Ok);
         }
-        let mut sink = [0; 8192];
-        for _ in 0..MAX_READS_PER_POLL {
-            let mut buffer = ReadBuf::new(&mut sink);
-            match ready!(Pin::new(&mut *io).poll_read(cx, &mut buffer)) {
-                Ok(()) if !buffer.filled().is_empty() && *remaining > 0 => {
-                    *remaining = remaining.saturating_sub(buffer.filled().len());
-                }
-                _ => return Poll::Ready(Ok(())),
-            }
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
+        io.prepare_shutdown();
+        ready!(Pin::new(&mut *io).poll_shutdown(cx))?;
+        activity.mark_flushed();
+        let Some(until) = until else { return Poll::Ready(Ok(())) };
+        *closing = Closing::Lingering(Linger::new(until));
+        self.poll_shutdown(cx)
     }
 }
 

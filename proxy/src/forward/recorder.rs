@@ -16,7 +16,7 @@ use super::site_handle::SiteHandle;
 use crate::config::LogTarget;
 use crate::http::body::AbortReason;
 use crate::http::variables::RequestInfo;
-use crate::metrics::{Metrics, WorkerRequests};
+use crate::metrics::{Cut, Metrics, WorkerRequests};
 use crate::observe::access_log::{AccessLog, Entry, RelayEntry, WorkerLog};
 use crate::observe::refused_requests::RefusedRequests;
 use crate::observe::traces::{HandshakeRecord, RequestTrace, Tracer};
@@ -35,6 +35,7 @@ pub(crate) struct Recorder {
     site_logs: BTreeMap<PathBuf, Rc<WorkerLog>>,
     tracer: Option<Rc<Tracer>>,
     abuse_throttle: Throttle,
+    cut_throttle: Throttle,
     pub(crate) refused_requests: Arc<RefusedRequests>,
 }
 
@@ -93,6 +94,7 @@ impl Recorder {
             site_logs: BTreeMap::new(),
             tracer,
             abuse_throttle: Throttle::new(),
+            cut_throttle: Throttle::new(),
             refused_requests,
         }
     }
@@ -134,6 +136,17 @@ impl Recorder {
             let version = if connection.protocol == Protocol::Http3 { 3 } else { 2 };
             tracing::warn!(%client, kind = %abuse, held_back = suppressed,
                 "HTTP/{version} connection ended for abuse");
+        }
+    }
+
+    /// Counts and logs a transfer that timed out, with the same limit on lines.
+    pub(crate) fn record_cut(&self, connection: &ClientConnection, cut: Cut) {
+        self.metrics.connections.cuts.count(cut);
+        if let Some(suppressed) = self.cut_throttle.admit() {
+            let client = connection.remote.ip().to_canonical();
+            let sni = connection.sni.as_deref();
+            tracing::warn!(%client, sni, timeout = %cut.label(), held_back = suppressed,
+                "transfer cut off");
         }
     }
 

@@ -22,6 +22,7 @@ use tokio::io::{AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep_until};
 
 use crate::pace::{MIN_CHUNK, Pace, SMALL_CHUNK};
+use crate::peers::send_queue::SendQueue;
 use crate::peers::transport::{Transport, received_alert};
 
 pub(crate) use delivery::{close_after_delivery, close_one};
@@ -83,6 +84,7 @@ impl Relay {
         let mut timer = pin!(sleep_until(last_transfer + idle.min(LONG_LIVED)));
         let mut interrupt = pin!(interrupt);
         let mut limit = idle;
+        let queues = [client.tcp(), server.tcp()].map(SendQueue::new);
         poll_fn(|cx| {
             let total = || transferred.from_client.get() + transferred.to_client.get();
             let before = (total(), directions.ended());
@@ -100,6 +102,9 @@ impl Relay {
                 timer.as_mut().reset(last_transfer + limit);
             }
             while timer.as_mut().poll(cx).is_ready() {
+                for queue in &queues {
+                    last_transfer = queue.last_progress(last_transfer);
+                }
                 let deadline = last_transfer + limit;
                 if deadline <= Instant::now() {
                     return Poll::Ready(Ending::by_proxy(directions.timeout()));

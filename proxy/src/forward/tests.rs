@@ -7,6 +7,7 @@ mod bodies;
 mod buffering;
 mod client_certificates;
 mod compression;
+mod delivery;
 mod failure_log;
 mod files;
 mod forged_headers;

@@ -1,5 +1,6 @@
 //! Connections that have switched from HTTP to another protocol.
 
+use std::io;
 use std::time::Duration;
 
 use hyper::upgrade::OnUpgrade;
@@ -7,7 +8,6 @@ use hyper_util::rt::TokioIo;
 use tokio::io::AsyncWriteExt;
 use tracing::debug;
 
-use crate::forward::drive::GRACE_PERIOD;
 use crate::forward::metered::Metered;
 use crate::forward::relay::{Cause, Relay, Transferred, close_after_delivery};
 use crate::upstream::{Lease, Resettable};
@@ -62,8 +62,7 @@ impl Tunnel {
 /// When such a connection ends, even after later requests, hyper passes it to `upgrade` instead of
 /// shutting it down. Dropping it would skip `close_notify` and the lingering close, so a client
 /// that is still uploading would get a reset instead of its response.
-pub(super) async fn close_declined(upgrade: OnUpgrade) {
-    let Ok(connection) = upgrade.await else { return };
-    let _client_gone =
-        tokio::time::timeout(GRACE_PERIOD, TokioIo::new(connection).shutdown()).await;
+pub(super) async fn close_declined(upgrade: OnUpgrade) -> io::Result<()> {
+    let Ok(connection) = upgrade.await else { return Ok(()) };
+    TokioIo::new(connection).shutdown().await
 }

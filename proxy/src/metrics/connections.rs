@@ -2,13 +2,27 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::{Collector, Page};
+use super::{Collector, Counters, Page};
+use crate::labels::labels;
+
+labels! {
+    /// Why the proxy ended a connection or stream before the client had its response.
+    pub(crate) enum Cut {
+        /// The client accepted no data for too long.
+        Stall = "stall",
+        /// The client did not answer a ping.
+        Ping = "ping",
+        /// `timeouts.drain` has passed.
+        Drain = "drain",
+    }
+}
 
 /// Counts of accepted and closed client connections.
 #[derive(Default)]
 pub(crate) struct Connections {
     accepted: AtomicU64,
     closed: AtomicU64,
+    pub(crate) cuts: Counters<Cut, { Cut::ALL.len() }>,
 }
 
 impl Connections {
@@ -32,5 +46,10 @@ impl Collector for Connections {
         page.gauge("hsm_proxy_connections", "Open client connections.").value(self.open());
         page.counter("hsm_proxy_connections_total", "Client connections accepted.")
             .value(self.accepted.load(Relaxed));
+        let family = page.counter(
+            "hsm_proxy_cut_transfers_total",
+            "Client connections and streams that timed out during a transfer.",
+        );
+        self.cuts.write_series("reason", family);
     }
 }

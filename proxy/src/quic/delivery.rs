@@ -1,12 +1,14 @@
-//! Tracks how much of a stream the client has acknowledged.
+//! Tracks what the client has acknowledged.
 //!
-//! quinn does not report this, but it drops each buffer when all its bytes are acknowledged.
+//! quinn does not report this. But it drops each buffer when all its bytes are acknowledged, and it
+//! counts frames.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quinn_proto::ConnectionStats;
 use tokio::time::Instant;
 
 /// The delivery progress of one stream's payload.
@@ -56,6 +58,27 @@ impl Delivery {
     pub(crate) fn last_progress(&self) -> Option<Instant> {
         let acks = self.acks.as_ref()?;
         Some(acks.start + Duration::from_micros(acks.last.load(Relaxed)))
+    }
+}
+
+/// The progress of a whole connection. Buffers can't show it: quinn sends a packet of each stream
+/// in turn, so on a slow link none may be complete for minutes.
+#[derive(Default)]
+pub(super) struct ConnectionProgress {
+    acks: u64,
+    stream_frames: u64,
+    /// When an acknowledgement last followed the sending of stream data.
+    pub(super) last: Option<Instant>,
+}
+
+impl ConnectionProgress {
+    /// Call this between receiving and sending.
+    pub(super) fn update(&mut self, stats: &ConnectionStats, now: Instant) {
+        if stats.frame_rx.acks != self.acks && stats.frame_tx.stream != self.stream_frames {
+            self.stream_frames = stats.frame_tx.stream;
+            self.last = Some(now);
+        }
+        self.acks = stats.frame_rx.acks;
     }
 }
 

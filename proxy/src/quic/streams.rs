@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn_proto::{ConnectionError, Dir, ReadError, StreamId, VarInt, WriteError};
-use tokio::time::sleep_until;
+use tokio::time::{Instant, sleep_until};
 
 use super::transport::{NO_ERROR, Transport, WakeEvent};
 use super::window::STREAM_WINDOW;
@@ -250,6 +250,16 @@ impl SendStream {
                 Err(_closed_stream) => Some(Ok(())),
             }
         })
+    }
+
+    /// Whether quinn has reported no credit for this stream since a write was blocked.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.connection.0.borrow().waiting.contains_key(&WakeEvent::Write(self.id))
+    }
+
+    /// When the client last acknowledged data of any stream.
+    pub(crate) fn connection_progress(&self) -> Option<Instant> {
+        self.connection.0.borrow().progress.last
     }
 
     /// The most that can be in transit to the client, in bytes.

@@ -16,6 +16,7 @@ use quinn_proto::{
 };
 use tokio::time::{Sleep, sleep};
 
+use super::delivery::ConnectionProgress;
 use super::ids;
 use super::socket::{Datagram, Registration};
 use super::window::ReceiveWindow;
@@ -48,6 +49,7 @@ pub(crate) struct Transport {
     pub(super) connection: Connection,
     pub(super) registration: Registration,
     pub(super) window: ReceiveWindow,
+    pub(super) progress: ConnectionProgress,
     timer: Pin<Box<Sleep>>,
     /// When the timer fires, if it is set.
     armed: Option<Instant>,
@@ -82,6 +84,7 @@ impl Transport {
             remote: connection.remote_address(),
             connection,
             window: ReceiveWindow::new(registration.socket.windows.clone()),
+            progress: ConnectionProgress::default(),
             registration,
             timer: Box::pin(sleep(Duration::ZERO)),
             armed: None,
@@ -135,6 +138,7 @@ impl Transport {
             self.receive(datagram);
         }
         let now = Instant::now();
+        self.progress.update(&self.connection.stats(), now.into());
         if self.connection.poll_timeout().is_some_and(|due| due <= now) {
             self.connection.handle_timeout(now);
         }

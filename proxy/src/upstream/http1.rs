@@ -159,6 +159,7 @@ impl Http1 {
         request: Box<Request<RequestBody>>,
         forwarded: Option<Rc<ForwardedHeaders>>,
     ) -> Result<Box<Response<UpstreamBody>>, NoResponse> {
+        request.body().set_send_queue(self.shared.borrow().tracker.send_queue());
         if forwarded.is_none() && !self.sends_directly(&request) {
             return Box::pin(self.send_with_hyper(request)).await.map(Box::new);
         }

@@ -61,7 +61,8 @@ impl Http2Sender {
         peer: Rc<Peer>,
     ) -> Result<(Self, impl Future<Output = Result<(), h2::Error>>), h2::Error> {
         let receiver = Receiver::new(MAX_STREAM_WINDOW, CONNECTION_WINDOW);
-        let stream = Resettable::new(stream, ExchangeTracker::default());
+        let tracker = ExchangeTracker::default();
+        let stream = Resettable::new(stream, tracker.clone());
         let (sender, mut connection) = Builder::new()
             .enable_push(false)
             .initial_max_send_streams(sharing::MAX_STREAMS as usize)
@@ -78,8 +79,15 @@ impl Http2Sender {
             connection.ping_pong().map(|pings| KeepAlive::new(pings, PING_INTERVAL, PING_TIMEOUT));
         let task = poll_fn(move |cx| {
             let is_idle = || Rc::strong_count(&requests.0) == 1 && !receiver.has_bodies();
+            // A ping would wait behind the data that the server is receiving.
+            let is_receiving = || {
+                let sample = tracker.send_queue().sample();
+                sample.progress.is_some() && !sample.is_empty
+            };
             if let Some(keep_alive) = &mut keep_alive
-                && keep_alive.poll_dead(cx, || peer.take_activity() || is_idle()).is_ready()
+                && keep_alive
+                    .poll_dead(cx, || peer.take_activity() || is_idle() || is_receiving())
+                    .is_ready()
             {
                 return Poll::Ready(Ok(()));
             }

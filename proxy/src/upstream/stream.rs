@@ -14,6 +14,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::client::TlsStream;
 
 use crate::pace::{LARGE_CHUNK, Pace};
+use crate::peers::send_queue::SendQueue;
 use crate::peers::socket::Socket;
 use crate::peers::transport::{RecordPosition, Transport, received_alert};
 use crate::slices::{poll_write_plaintext, poll_write_slices};
@@ -217,6 +218,7 @@ struct Shared {
     exchange: AtomicU32,
     /// The first bytes of the last response. Empty while the stream is open.
     last_head: Mutex<Vec<u8>>,
+    send_queue: Arc<SendQueue>,
 }
 
 impl ExchangeTracker {
@@ -231,6 +233,10 @@ impl ExchangeTracker {
         self.0.is_busy.store(false, Relaxed);
     }
 
+    pub(super) fn send_queue(&self) -> &Arc<SendQueue> {
+        &self.0.send_queue
+    }
+
     /// Takes the beginning of the last response after the stream was closed.
     pub(super) fn last_head(&self) -> Vec<u8> {
         std::mem::take(&mut *self.0.last_head.lock().unwrap_or_else(PoisonError::into_inner))
@@ -239,6 +245,7 @@ impl ExchangeTracker {
 
 impl Resettable {
     pub(super) fn new(stream: Stream, tracker: ExchangeTracker) -> Self {
+        tracker.send_queue().set_socket(stream.tcp());
         Self {
             stream,
             tracker,
@@ -310,6 +317,7 @@ fn is_closed(error: &io::Error) -> bool {
 
 impl Drop for Resettable {
     fn drop(&mut self) {
+        self.tracker.send_queue().set_socket(None);
         if self.tracker.0.is_busy.load(Relaxed) {
             self.stream.reset_when_closed();
         }

@@ -110,7 +110,7 @@ impl Body for BufferedBody {
         let chunk = chunk.or_else(|| self.tail.clone().filter(|_| self.remaining > 0));
         self.remaining -= chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
         // The client's connection is silent meanwhile, but must not time out.
-        self.activity.record_transfer(false);
+        self.activity.record_write();
         Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk))))
     }
 

@@ -11,6 +11,7 @@ use super::hpack::{self, PathSearch};
 use super::raw_paths::RawPaths;
 
 /// Error codes of `RST_STREAM` and `GOAWAY` (RFC 9113, section 7).
+const NO_ERROR: [u8; 4] = [0; 4];
 const PROTOCOL_ERROR: [u8; 4] = [0, 0, 0, 1];
 
 /// The error code with which h2 closes a connection if a header block is too long to decode.
@@ -26,6 +27,8 @@ pub(crate) struct Http2Inspector {
     held_head: Option<FrameHeader>,
     /// Later frames of these streams are trailers or resets, not rejections.
     answered: AnsweredStreams,
+    /// Whether the last `GOAWAY` that was sent reports no error.
+    is_graceful: bool,
 }
 
 /// The result of inspecting received bytes.
@@ -48,7 +51,18 @@ pub(crate) enum Refused {
 
 impl Http2Inspector {
     pub(crate) fn new(guard: FloodGuard) -> Self {
-        Self { guard, held: Vec::new(), held_head: None, answered: AnsweredStreams::default() }
+        Self {
+            guard,
+            held: Vec::new(),
+            held_head: None,
+            answered: AnsweredStreams::default(),
+            is_graceful: false,
+        }
+    }
+
+    /// Whether the connection is closing without an error.
+    pub(crate) fn is_graceful(&self) -> bool {
+        self.is_graceful && self.guard.abuse().is_none()
     }
 
     pub(crate) fn guard_mut(&mut self) -> &mut FloodGuard {
@@ -168,7 +182,7 @@ impl Http2Inspector {
 
     /// Inspects bytes sent to the client. Calls `refused` for each request that h2 rejects in them.
     pub(crate) fn sent(&mut self, bytes: &[u8], mut refused: impl FnMut(Refused)) {
-        let Self { guard, answered, .. } = self;
+        let Self { guard, answered, is_graceful, .. } = self;
         guard.scan_sent(bytes, |head, payload| match head.kind {
             frames::HEADERS => {
                 let is_head = answered.insert(head.stream);
@@ -181,11 +195,15 @@ impl Http2Inspector {
             frames::RST_STREAM if payload == PROTOCOL_ERROR && !answered.contains(head.stream) => {
                 refused(Refused::Malformed);
             }
-            frames::GOAWAY => match payload.get(4..8) {
-                Some(code) if code == PROTOCOL_ERROR => refused(Refused::Malformed),
-                Some(code) if code == COMPRESSION_ERROR => refused(Refused::TooLong),
-                _ => {}
-            },
+            frames::GOAWAY => {
+                let code = payload.get(4..8);
+                *is_graceful = code.is_none_or(|code| code == NO_ERROR);
+                match code {
+                    Some(code) if code == PROTOCOL_ERROR => refused(Refused::Malformed),
+                    Some(code) if code == COMPRESSION_ERROR => refused(Refused::TooLong),
+                    _ => {}
+                }
+            }
             _ => {}
         });
     }

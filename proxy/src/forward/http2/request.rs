@@ -13,23 +13,26 @@ use http::request::Parts;
 use hyper::body::{Body, Frame, SizeHint};
 
 use super::pacer::Start;
+use super::shared_io::WeakIo;
 use crate::forward::activity::InFlight;
 use crate::forward::stream::{Continue, split};
 use crate::forward::{Client, exchange};
 use crate::http::body::{Backlog, BodyError, ClientBody, StallTimer};
 use crate::http::headers;
 use crate::http::http2::{BodyWriter, RecvBody};
+use crate::metrics::Cut;
 
 /// A stream that h2 has accepted.
 pub(in crate::forward) struct NewStream {
     pub(super) client: Rc<Client>,
     pub(super) request: (Box<Parts>, Option<RecvBody>),
     pub(super) reply: SendResponse<Bytes>,
+    pub(super) io: WeakIo,
 }
 
 impl Start for NewStream {
     fn run(self) -> impl Future<Output = Result<(), h2::Error>> {
-        serve(self.client, self.request, self.reply)
+        serve(self.client, self.request, self.reply, self.io)
     }
 }
 
@@ -37,6 +40,7 @@ async fn serve(
     client: Rc<Client>,
     (mut head, data): (Box<Parts>, Option<RecvBody>),
     mut reply: SendResponse<Bytes>,
+    io: WeakIo,
 ) -> Result<(), h2::Error> {
     // A request and its reset often arrive together, and a closing connection still yields the
     // requests that it has read. Don't forward those.
@@ -49,13 +53,13 @@ async fn serve(
     headers::trim_values(&mut head.headers);
     let (body, mut send_continue) = match data.filter(|data| !data.is_end_stream()) {
         Some(data) => {
-            let body = Upload { data, _in_flight: InFlight::begin(&client.activity, true) };
+            let body = Upload { data, in_flight: InFlight::begin(&client.activity, true) };
             Continue::wrap(body, &head.headers, client.forwarder.limits.headers)
         }
         None => (ClientBody::default(), Continue::default()),
     };
     let response = {
-        let mut exchange = pin!(exchange::exchange(client, (head, body)));
+        let mut exchange = pin!(exchange::exchange(Rc::clone(&client), (head, body)));
         let mut is_first = true;
         poll_fn(|cx| {
             if let Poll::Ready(Ok(response)) = exchange.as_mut().poll(cx) {
@@ -92,7 +96,8 @@ async fn serve(
         }
         // Without this timer, a client could open streams and never open their windows. Each would
         // hold an upstream connection, while pings keep the client's connection alive.
-        ready!(stall.poll_stalled(cx));
+        ready!(stall.poll_undelivered(cx, || io.last_progress(reply.stream_id().as_u32())));
+        client.record_cut(Cut::Stall);
         Poll::Ready(Err(writer.reset(Reason::CANCEL)))
     })
     .await
@@ -102,7 +107,7 @@ async fn serve(
 struct Upload {
     data: RecvBody,
     /// Keeps the connection from being idle while the upload continues after its response.
-    _in_flight: InFlight,
+    in_flight: InFlight,
 }
 
 impl Body for Upload {
@@ -113,7 +118,10 @@ impl Body for Upload {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        Pin::new(&mut self.data).poll_frame(cx).map_err(|error| BodyError::Stream(error.into()))
+        let frame = ready!(Pin::new(&mut self.data).poll_frame(cx));
+        // The client's connection is silent while the upstream reads the last window.
+        self.in_flight.activity().record_write();
+        Poll::Ready(frame).map_err(|error| BodyError::Stream(error.into()))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -3,11 +3,12 @@
 use std::cell::{RefCell, RefMut};
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
 
 use super::tracker::FrameTracker;
 use super::{CONNECTION_WINDOW, MAX_STREAM_WINDOW, frames};
@@ -17,6 +18,9 @@ use crate::http::http2::{EarlyAck, Receiver};
 /// A shared handle to a client connection, which outlives each h2 instance.
 #[derive(Clone)]
 pub(super) struct SharedIo(Rc<RefCell<Inner>>);
+
+/// The handle of a stream, which does not keep the connection open.
+pub(super) struct WeakIo(Weak<RefCell<Inner>>);
 
 struct Inner {
     io: Metered,
@@ -48,6 +52,10 @@ impl SharedIo {
     /// Returns the underlying connection, for use while there is no h2 instance.
     pub(super) fn inner(&self) -> RefMut<'_, Metered> {
         RefMut::map(self.0.borrow_mut(), |inner| &mut inner.io)
+    }
+
+    pub(super) fn downgrade(&self) -> WeakIo {
+        WeakIo(Rc::downgrade(&self.0))
     }
 
     pub(super) fn receiver(&self) -> Receiver {
@@ -86,6 +94,15 @@ impl SharedIo {
     }
 }
 
+impl WeakIo {
+    /// Returns the last progress of a stream that has data to send.
+    pub(super) fn last_progress(&self, stream: u32) -> Option<Instant> {
+        let inner = self.0.upgrade()?;
+        let Inner { io, tracker, .. } = &*inner.borrow();
+        tracker.state.streams.last_progress(stream, io.activity().delivery())
+    }
+}
+
 impl AsyncRead for SharedIo {
     fn poll_read(
         self: Pin<&mut Self>,
@@ -109,7 +126,11 @@ impl AsyncRead for SharedIo {
             let read = Pin::new(&mut inner.io).poll_read(cx, buffer);
             inner.is_drained = read.is_pending();
             inner.had_activity |= read.is_ready();
+            let uncredited = inner.tracker.state.uncredited;
             inner.tracker.received(&buffer.filled()[before..], |head| inner.receiver.record(head));
+            if inner.tracker.state.uncredited < uncredited {
+                inner.io.activity().record_credit();
+            }
             read
         })
     }
@@ -134,11 +155,15 @@ impl AsyncWrite for SharedIo {
             return Poll::Ready(Ok(slices.iter().map(|slice| slice.len()).sum()));
         }
         let written = ready!(inner.io.poll_join(cx, slices))?;
+        let before = inner.tracker.state.streams.written;
         let mut remaining = written;
         for slice in slices {
             let len = remaining.min(slice.len());
             inner.tracker.sent(&slice[..len]);
             remaining -= len;
+        }
+        if inner.tracker.state.streams.written != before {
+            inner.io.activity().mark_undelivered();
         }
         Poll::Ready(Ok(written))
     }

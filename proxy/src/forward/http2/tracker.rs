@@ -4,12 +4,14 @@
 
 use super::frames::{self, FrameHeader, FrameScanner, MAX_FRAME_SIZE};
 use super::hpack::Table;
+use super::send_windows::SendWindows;
 
 /// The flow control window of a new connection (RFC 9113, section 6.9.2).
 pub(super) const INITIAL_WINDOW: u32 = 65_535;
 
-/// The id of `SETTINGS_HEADER_TABLE_SIZE`, and the highest setting id that h2 knows.
+/// The ids of two settings, and the highest one that h2 knows.
 pub(super) const HEADER_TABLE_SIZE: u16 = 1;
+const INITIAL_WINDOW_SIZE: u16 = 4;
 const MAX_SETTING_ID: usize = 8;
 
 /// The longest header block that is tracked. A connection with a longer one never hibernates.
@@ -29,6 +31,9 @@ pub(super) struct ConnectionState {
     /// The connection-level flow control windows, from the proxy's point of view.
     pub(super) send_window: i64,
     pub(super) receive_window: i64,
+    /// The data for which the client has not returned credit.
+    pub(super) uncredited: i64,
+    pub(super) streams: SendWindows,
     pub(super) last_stream: u32,
     pub(super) table: Table,
     /// The beginning of a header block that continues in another frame.
@@ -50,6 +55,8 @@ impl FrameTracker {
             settings: [None; MAX_SETTING_ID + 1],
             send_window: INITIAL_WINDOW.into(),
             receive_window: INITIAL_WINDOW.into(),
+            uncredited: 0,
+            streams: SendWindows::new(),
             last_stream: 0,
             table: Table::default(),
             block: None,
@@ -96,6 +103,7 @@ impl FrameTracker {
             && state.receive_window >= 2 * i64::from(INITIAL_WINDOW);
         if is_resumable {
             state.table.trim();
+            state.streams.clear();
         }
         is_resumable
     }
@@ -107,7 +115,10 @@ impl ConnectionState {
             _ if head.length > MAX_FRAME_SIZE => self.is_unresumable = true,
             frames::DATA => self.receive_window -= i64::from(head.length),
             frames::HEADERS | frames::CONTINUATION => {
-                self.last_stream = self.last_stream.max(head.stream);
+                if head.stream > self.last_stream {
+                    self.last_stream = head.stream;
+                    self.streams.open(head.stream);
+                }
                 self.is_unresumable =
                     self.is_unresumable || self.header_fragment(head, payload).is_none();
             }
@@ -117,12 +128,20 @@ impl ConnectionState {
                 for &[high, low, ref value @ ..] in payload.as_chunks::<6>().0 {
                     let number = u16::from_be_bytes([high, low]);
                     self.table_size_update_pending |= number == HEADER_TABLE_SIZE;
+                    if number == INITIAL_WINDOW_SIZE {
+                        self.streams.initial = u32::from_be_bytes(*value);
+                    }
                     if let Some(setting) = self.settings.get_mut(usize::from(number)) {
                         *setting = Some(u32::from_be_bytes(*value));
                     }
                 }
             }
-            frames::WINDOW_UPDATE if head.stream == 0 => self.send_window += increment(payload),
+            frames::WINDOW_UPDATE if head.stream == 0 => {
+                self.send_window += increment(payload);
+                self.uncredited = (self.uncredited - increment(payload)).max(0);
+            }
+            frames::WINDOW_UPDATE => self.streams.add_credit(head.stream, increment(payload)),
+            frames::RST_STREAM => self.streams.close(head.stream),
             // h2 decodes a malformed `PUSH_PROMISE` and continues, but its block is not tracked.
             frames::GOAWAY | frames::PUSH_PROMISE => self.is_unresumable = true,
             _ => {}
@@ -130,8 +149,12 @@ impl ConnectionState {
     }
 
     fn sent(&mut self, head: FrameHeader, payload: &[u8]) {
+        self.streams.sent(head);
         match head.kind {
-            frames::DATA => self.send_window -= i64::from(head.length),
+            frames::DATA => {
+                self.send_window -= i64::from(head.length);
+                self.uncredited += i64::from(head.length);
+            }
             // h2 applies the client's settings when it acknowledges them.
             frames::HEADERS => self.table_size_update_pending &= self.acks_to_send != 0,
             frames::SETTINGS if head.is_acknowledgement() => self.acks_to_send -= 1,

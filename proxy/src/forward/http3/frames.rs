@@ -177,8 +177,8 @@ pub(super) fn encode_varints(numbers: &[u64]) -> Vec<u8> {
     bytes
 }
 
-/// Writes frames, and fails if the client neither accepts nor acknowledges data before `stall`
-/// expires.
+/// Writes frames. Fails if the stream's window stays closed, or the whole connection delivers
+/// nothing, until `stall` expires.
 pub(super) struct Writer {
     pub(super) stream: SendStream,
     pub(super) stall: StallTimer,
@@ -228,6 +228,10 @@ impl Writer {
     pub(super) async fn write(&mut self, parts: [Bytes; 2]) -> Result<(), Error> {
         self.parts = parts;
         poll_fn(|cx| {
+            // Another stream may have used the connection's credit first.
+            if !self.stream.is_blocked() {
+                self.stall.reset();
+            }
             while let Some(first) = self.parts.iter().position(|part| !part.is_empty()) {
                 if self.stream.poll_write(cx, &mut self.parts[first..])?.is_pending() {
                     // quinn reports a blocked stream before it reports a stopped one, so check for
@@ -263,9 +267,13 @@ impl Writer {
     }
 
     pub(super) fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
-        if let Some(time) = self.delivery.last_progress() {
-            self.stall.progressed_at(time);
-        }
-        self.stall.poll_stalled(cx).map(|()| Err(Error::Stalled))
+        // Data that quinn has accepted is within the windows, and only waits for its turn.
+        let is_queued = self.parts.iter().all(Bytes::is_empty)
+            || self.delivery.unacknowledged() > PIECE_LEN as u64;
+        let last_progress = || {
+            let shared = self.stream.connection_progress().filter(|_| is_queued);
+            shared.max(self.delivery.last_progress())
+        };
+        self.stall.poll_undelivered(cx, last_progress).map(|()| Err(Error::Stalled))
     }
 }

@@ -20,7 +20,7 @@ use crate::forward::response_body::ResponseBody;
 use crate::forward::stream::{Continue, content_length, split};
 use crate::http::body::{Backlog, ClientBody, MAX_DISCARD_TIME, StallTimer};
 use crate::http::headers;
-use crate::metrics::RefusedRequest;
+use crate::metrics::{Cut, RefusedRequest};
 use crate::peers::abuse::Abuse;
 use crate::quic::{RecvStream, SendStream, StreamError};
 
@@ -59,6 +59,9 @@ pub(super) async fn serve(shared: Rc<Shared>, writer: SendStream, reader: RecvSt
         let reason = upload.as_ref().and_then(|upload| upload.violation.get()).unwrap_or(&error);
         debug!(%reason, "stream ended early");
         responder.has_stalled = matches!(reason, Error::Stalled);
+        if responder.has_stalled {
+            shared.client.record_cut(Cut::Stall);
+        }
         return responder.writer.stream.set_reset_code(reason.code() as u32);
     }
     drop(responder);

@@ -2,17 +2,15 @@
 
 use std::time::Duration;
 
-use tcp_send_queue::unacknowledged;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
+use crate::peers::send_queue::SendQueue;
 use crate::peers::transport::Transport;
 
-/// The initial and the maximum interval for polling a send queue. The kernel has no event for an
-/// empty one.
+/// The initial interval for polling a send queue.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Drops each side as soon as it has acknowledged all its bytes, or none for `stall`.
 ///
@@ -44,15 +42,16 @@ pub(crate) async fn close_one(peer: impl Transport, stall: Duration) {
 
 async fn await_acknowledgement(tcp: &TcpStream, stall: Duration) {
     let mut interval = MIN_POLL_INTERVAL;
-    let mut progress = (u32::MAX, Instant::now());
-    // After a reset, the socket has no peer, and its count never falls.
-    while let (Ok(count @ 1..), Ok(_)) = (unacknowledged(tcp), tcp.peer_addr()) {
-        if count < progress.0 {
-            progress = (count, Instant::now());
-        } else if progress.1.elapsed() >= stall {
+    let queue = SendQueue::new(Some(tcp));
+    let mut deadline = Instant::now() + stall;
+    // After a reset, the socket has no peer, and its queue never empties.
+    while tcp.peer_addr().is_ok() {
+        let sample = queue.sample();
+        deadline = sample.progress.map_or(deadline, |time| deadline.max(time + stall));
+        if sample.is_empty || deadline <= Instant::now() {
             return;
         }
         sleep(interval).await;
-        interval = MAX_POLL_INTERVAL.min(interval * 2);
+        interval = SendQueue::POLL_INTERVAL.min(interval * 2);
     }
 }

@@ -20,7 +20,7 @@ use crate::http::headers::IdentityHeaders;
 pub(crate) const MAX_DISCARD_TIME: Duration = Duration::from_secs(300);
 
 /// Discarding ends earlier if the client sends nothing for this long.
-const DISCARD_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const DISCARD_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A request body from a client, for any HTTP version.
 ///

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use super::stall::StallTimer;
 use super::{Backlog, BodyError, ClientBody, ContinueGate, SendBuffer};
 use crate::http::headers;
 use crate::http::respond::ForwardError;
+use crate::peers::send_queue::SendQueue;
 
 /// How long a client waits for `100 Continue`. After that it may send its body, since an upstream
 /// may never send `100 Continue` (RFC 9110, section 10.1.1).
@@ -56,6 +58,7 @@ pub(crate) struct Progress {
     /// The maximum length in bytes.
     max: u64,
     last_progress: Cell<Instant>,
+    send_queue: RefCell<Option<Arc<SendQueue>>>,
     /// Whether the upstream is ready for more data than the client has sent.
     awaits_client: Cell<bool>,
     failed: Cell<Option<UploadError>>,
@@ -91,6 +94,7 @@ impl RequestBody {
             stall,
             max,
             last_progress: Cell::new(Instant::now()),
+            send_queue: RefCell::new(None),
             awaits_client: Cell::new(false),
             failed: Cell::new(None),
         });
@@ -119,6 +123,14 @@ impl RequestBody {
             attempt: progress.attempt.get(),
             continue_gate: continue_gate.map(|gate| (gate, Box::pin(sleep(CONTINUE_TIMEOUT)))),
         })))
+    }
+
+    /// Sets the queue of a connection that carries only this body. On a shared one, progress shows
+    /// in the stream's flow control instead.
+    pub(crate) fn set_send_queue(&self, queue: &Arc<SendQueue>) {
+        if let Some(stream) = &self.0 {
+            stream.progress.send_queue.replace(Some(Arc::clone(queue)));
+        }
     }
 
     /// Whether the request has no body.
@@ -179,9 +191,12 @@ impl Progress {
         Poll::Ready(frame)
     }
 
-    /// When the last chunk was sent. `None` while waiting for the client, which has its own
-    /// timeout.
+    /// When the upstream last accepted data. `None` while waiting for the client, which has its own
+    /// timeout. This may cost a system call.
     pub(crate) fn last_progress(&self) -> Option<Instant> {
+        if let Some(queue) = &*self.send_queue.borrow() {
+            self.last_progress.update(|time| queue.last_progress(time));
+        }
         (!self.awaits_client.get()).then(|| self.last_progress.get())
     }
 

@@ -35,18 +35,24 @@ impl StallTimer {
         self.since = None;
     }
 
-    /// Records progress at an earlier time. The current wait then counts from that time.
-    pub(crate) fn progressed_at(&mut self, time: Instant) {
-        self.since = self.since.map(|since| since.max(time));
-    }
-
     /// Call this when there is no data. Returns ready if none has arrived within the limit;
     /// otherwise the task is woken when the limit is reached.
     pub(crate) fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let since = *self.since.get_or_insert_with(Instant::now);
-        let deadline = since + self.limit;
-        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(deadline)));
+        self.poll_undelivered(cx, || None)
+    }
+
+    /// Like [`Self::poll_stalled`], for data that is being sent. Before the timer expires, it asks
+    /// `last_progress`, and counts from that time.
+    pub(crate) fn poll_undelivered(
+        &mut self,
+        cx: &mut Context<'_>,
+        last_progress: impl Fn() -> Option<Instant>,
+    ) -> Poll<()> {
+        let since = self.since.get_or_insert_with(Instant::now);
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(*since + self.limit)));
         while timer.as_mut().poll(cx).is_ready() {
+            *since = last_progress().map_or(*since, |time| time.max(*since));
+            let deadline = *since + self.limit;
             if deadline <= Instant::now() {
                 return Poll::Ready(());
             }

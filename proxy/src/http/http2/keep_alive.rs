@@ -21,8 +21,8 @@ impl KeepAlive {
         Self { pings, interval, timeout, timer: Box::pin(sleep(interval)), awaiting_pong: false }
     }
 
-    /// Ready when the peer has sent nothing for `timeout` after a ping. `take_activity` returns
-    /// whether it has sent anything since the last call.
+    /// Ready when the peer shows no activity for `timeout` after a ping. `take_activity` returns
+    /// whether it has shown any since the last call.
     pub(crate) fn poll_dead(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,0 +1,104 @@
+//! The lingering close of a client's connection.
+//!
+//! A closed socket answers input with a reset, which discards the data that the client has not
+//! received (RFC 9112, section 9.6). So input is discarded until that can do no harm. The
+//! connection's timeouts still apply meanwhile.
+
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::time::{Instant, Sleep, sleep};
+
+use super::activity::Activity;
+use super::client_stream::BoxedStream;
+use crate::http::body::DISCARD_IDLE_TIMEOUT;
+use crate::peers::send_queue::SendQueue;
+
+/// How long to wait for input from a client that may still be sending.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How many bytes are discarded after an error. This gives the client time to read the `GOAWAY`
+/// without letting a flood continue.
+const MAX_BYTES_AFTER_ERROR: usize = 256 * 1024;
+
+/// The maximum number of reads before yielding to other connections.
+const MAX_READS_PER_POLL: usize = 16;
+
+/// The state of a connection whose write side is shut down.
+pub(super) struct Linger {
+    until: Until,
+    discarded: usize,
+    /// The end of the wait for more input.
+    deadline: Instant,
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+/// The event that ends the wait, unless the client closes first.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Until {
+    /// The client has acknowledged all responses.
+    Delivered,
+    /// In addition, it has stopped sending. Many clients read only after their upload.
+    Silent,
+    /// None, because an HTTP/2 client sends frames for as long as it reads.
+    Closed,
+    /// The client has had time to read the error for which its HTTP/2 connection was closed.
+    ErrorRead,
+}
+
+impl Linger {
+    pub(super) fn new(until: Until) -> Self {
+        Self { until, discarded: 0, deadline: Instant::now() + LINGER_TIMEOUT, timer: None }
+    }
+
+    /// Ready when the socket can be closed.
+    pub(super) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        io: &mut BoxedStream,
+        activity: &Activity,
+    ) -> Poll<()> {
+        if self.poll_discard(cx, io).is_ready() {
+            return Poll::Ready(());
+        }
+        while self.timer.as_mut().is_none_or(|timer| timer.as_mut().poll(cx).is_ready()) {
+            let has_expired = self.deadline <= Instant::now();
+            let is_done = match self.until {
+                Until::Delivered => activity.delivery().is_complete,
+                Until::Silent => has_expired && activity.delivery().is_complete,
+                Until::Closed => break,
+                Until::ErrorRead => has_expired,
+            };
+            if is_done {
+                return Poll::Ready(());
+            }
+            self.timer = Some(Box::pin(sleep(SendQueue::POLL_INTERVAL)));
+        }
+        Poll::Pending
+    }
+
+    /// Ready at the end of the input.
+    fn poll_discard(&mut self, cx: &mut Context<'_>, io: &mut BoxedStream) -> Poll<()> {
+        let mut sink = [const { MaybeUninit::uninit() }; 8192];
+        for _ in 0..MAX_READS_PER_POLL {
+            let mut buffer = ReadBuf::uninit(&mut sink);
+            let read = ready!(Pin::new(&mut *io).poll_read(cx, &mut buffer));
+            if read.is_err()
+                || buffer.filled().is_empty()
+                || self.discarded >= MAX_BYTES_AFTER_ERROR
+            {
+                return Poll::Ready(());
+            }
+            if self.until == Until::ErrorRead {
+                self.discarded += buffer.filled().len();
+            } else {
+                self.deadline = Instant::now() + DISCARD_IDLE_TIMEOUT;
+            }
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+}
