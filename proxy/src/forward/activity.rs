@@ -316,11 +316,6 @@ impl Activity {
         self.raw_paths.get_or_init(Box::default)
     }
 
-    /// The number of responses that have bytes waiting for the client.
-    pub(super) fn unsent_bodies(&self) -> usize {
-        self.send_buffer.get().map_or(0, SendBuffer::bodies)
-    }
-
     /// The unsent bytes of responses, if there has been a large one.
     pub(super) fn send_buffer(&self) -> Option<&SendBuffer> {
         self.send_buffer.get()

@@ -401,13 +401,9 @@ fn compressed(
     // For HEAD, `Content-Length` is the length of the body that GET would return.
     let declared_length = content_length(response.headers());
     let length = declared_length.or_else(|| response.body().length().filter(|&length| length > 0));
-    match compression.apply(
-        accepted,
-        status,
-        response.headers_mut(),
-        length,
-        client.forwarder.compressors.for_connection(client.activity.unsent_bodies()),
-    ) {
+    match compression.apply(accepted, status, response.headers_mut(), length, || {
+        client.forwarder.compressors.take(Arc::as_ptr(&client.activity).addr())
+    }) {
         Some((encoder, slot)) => response.map(|source| source.compressed(encoder, slot)),
         None => response,
     }

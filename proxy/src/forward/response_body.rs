@@ -23,7 +23,7 @@ use crate::http::compression::{CompressorSlot, Encoder};
 use crate::http::upstream_error::UpstreamError;
 use crate::pace::MIN_CHUNK;
 use crate::upstream::{Interruption, Lease, UpstreamBody};
-use compressed::Compressed;
+use compressed::{Compressed, READ_AHEAD};
 
 /// How long the head of an error response may wait for the first chunk of its body.
 const PREFETCH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -255,8 +255,11 @@ impl ResponseBody {
         in_flight: InFlight,
         record: RequestRecord,
     ) -> Self {
-        let backlog =
-            Backlog::is_needed(&source.size_hint()).then(|| Backlog::new(in_flight.send_buffer()));
+        let backlog = Backlog::is_needed(&source.size_hint()).then(|| {
+            let min_share =
+                if matches!(source, Source::Compressed(_)) { READ_AHEAD } else { MIN_CHUNK };
+            Backlog::with_min_share(in_flight.send_buffer(), min_share)
+        });
         Self { source, first: None, stall: StallTimer::new(stall), backlog, in_flight, record }
     }
 

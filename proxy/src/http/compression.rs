@@ -4,7 +4,7 @@
 mod encoder;
 mod negotiation;
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::rc::Rc;
 
 use http::header::{
@@ -43,31 +43,35 @@ pub(crate) struct AcceptedCoding {
     if_none_match: Option<HeaderValue>,
 }
 
-/// Counts the responses that a worker is currently compressing.
+/// The connection of each response that a worker is currently compressing.
 #[derive(Clone, Default)]
-pub(crate) struct CompressorSlots(Rc<Cell<usize>>);
+pub(crate) struct CompressorSlots(Rc<RefCell<Vec<usize>>>);
 
 /// A permit to compress one response, released on drop.
-pub(crate) struct CompressorSlot(Rc<Cell<usize>>);
+pub(crate) struct CompressorSlot {
+    slots: CompressorSlots,
+    connection: usize,
+}
 
 impl CompressorSlots {
-    /// Returns the slots for a connection on which this many responses wait for the client. A few
-    /// slow clients could otherwise take all of them.
-    pub(crate) fn for_connection(&self, unsent_bodies: usize) -> Option<&Self> {
-        (unsent_bodies < MAX_COMPRESSORS / 8).then_some(self)
-    }
-
-    fn take(&self) -> Option<CompressorSlot> {
-        (self.0.get() < MAX_COMPRESSORS).then(|| {
-            self.0.set(self.0.get() + 1);
-            CompressorSlot(Rc::clone(&self.0))
+    /// Returns a slot for the connection with this id, unless it has as many as remain free. A slow
+    /// client could otherwise take all of them.
+    pub(crate) fn take(&self, connection: usize) -> Option<CompressorSlot> {
+        let mut owners = self.0.borrow_mut();
+        let held = owners.iter().filter(|&&owner| owner == connection).count();
+        (held + owners.len() < MAX_COMPRESSORS).then(|| {
+            owners.push(connection);
+            CompressorSlot { slots: self.clone(), connection }
         })
     }
 }
 
 impl Drop for CompressorSlot {
     fn drop(&mut self) {
-        self.0.set(self.0.get() - 1);
+        let mut owners = self.slots.0.borrow_mut();
+        if let Some(index) = owners.iter().position(|&owner| owner == self.connection) {
+            owners.swap_remove(index);
+        }
     }
 }
 
@@ -105,7 +109,7 @@ impl Compression {
         status: StatusCode,
         headers: &mut HeaderMap,
         length: Option<u64>,
-        slots: Option<&CompressorSlots>,
+        take_slot: impl FnOnce() -> Option<CompressorSlot>,
     ) -> Option<(Encoder, CompressorSlot)> {
         if status == StatusCode::NOT_MODIFIED {
             confirm_compressed_tag(accepted, headers);
@@ -121,7 +125,7 @@ impl Compression {
         }
         add_vary_header(headers);
         let coding = accepted.coding?;
-        let slot = slots?.take()?;
+        let slot = take_slot()?;
         let encoder = Encoder::new(coding).ok()?;
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static(coding.name()));
         headers.remove(CONTENT_LENGTH);
@@ -269,8 +273,8 @@ mod tests {
         let mut headers = map(response);
         let accepted = site.accepted(&mut map(request).into()).unwrap();
         let status = StatusCode::from_u16(status).unwrap();
-        let encoder =
-            site.apply(&accepted, status, &mut headers, length, Some(&CompressorSlots::default()));
+        let encoder = site
+            .apply(&accepted, status, &mut headers, length, || CompressorSlots::default().take(0));
         (headers, encoder.is_some())
     }
 
@@ -377,18 +381,22 @@ mod tests {
         let site = site();
         let slots = CompressorSlots::default();
         let accepted = site.accepted(&mut map(ACCEPTS_GZIP).into()).unwrap();
-        let one = || {
+        let one = |connection| {
             site.apply(
                 &accepted,
                 StatusCode::OK,
                 &mut map(&[("content-type", "text/html")]),
                 None,
-                Some(&slots),
+                || slots.take(connection),
             )
         };
-        let mut held: Vec<_> = (0..MAX_COMPRESSORS).map(|_| one().unwrap().1).collect();
-        assert!(one().is_none());
+        let mut held = Vec::new();
+        for (connection, share) in [128, 64, 32, 16, 8, 4, 2, 1, 1, 0].into_iter().enumerate() {
+            held.extend((0..share).map(|_| one(connection).unwrap().1));
+            assert!(one(connection).is_none());
+        }
+        assert_eq!(held.len(), MAX_COMPRESSORS);
         held.pop();
-        assert!(one().is_some());
+        assert!(one(0).is_none() && one(9).is_some());
     }
 }

@@ -13,6 +13,10 @@ use crate::http::compression::{CompressorSlot, Encoder};
 /// How many compressed bytes are collected before they are sent, while the upstream keeps sending.
 const CHUNK_SIZE: usize = 16 * 1024;
 
+/// How many compressed bytes may wait for a slow client. They need far less memory than an encoder,
+/// so most scripts and stylesheets release theirs at once.
+pub(super) const READ_AHEAD: usize = 64 * 1024;
+
 /// How many bytes are compressed before yielding to other connections.
 const MAX_INPUT_PER_POLL: usize = 256 * 1024;
 
@@ -21,18 +25,17 @@ const MAX_INPUT_PER_POLL: usize = 256 * 1024;
 pub(crate) struct Compressed {
     inner: Source,
     /// `None` after the end of the body was written.
-    encoder: Option<Encoder>,
+    encoder: Option<(Encoder, CompressorSlot)>,
     /// Whether something was written since the last flush.
     unflushed: bool,
     trailers: Option<HeaderMap>,
-    _slot: CompressorSlot,
 }
 
 type Polled = Poll<Option<Result<Frame<Bytes>, BodyError>>>;
 
 impl Compressed {
     pub(super) fn new(inner: Source, encoder: Encoder, slot: CompressorSlot) -> Self {
-        Self { inner, encoder: Some(encoder), unflushed: false, trailers: None, _slot: slot }
+        Self { inner, encoder: Some((encoder, slot)), unflushed: false, trailers: None }
     }
 
     pub(super) fn is_end(&self) -> bool {
@@ -47,7 +50,7 @@ impl Compressed {
     ) -> Polled {
         let mut consumed = 0;
         loop {
-            let Some(encoder) = &mut self.encoder else {
+            let Some((encoder, _)) = &mut self.encoder else {
                 return Poll::Ready(
                     self.trailers.take().map(|trailers| Ok(Frame::trailers(trailers))),
                 );
@@ -95,7 +98,7 @@ impl Compressed {
     }
 
     fn finish(&mut self) -> Result<Option<Frame<Bytes>>, BodyError> {
-        let Some(encoder) = self.encoder.take() else { return Ok(None) };
+        let Some((encoder, _slot)) = self.encoder.take() else { return Ok(None) };
         let last = encoder.finish().map_err(BodyError::Compression)?;
         Ok((!last.is_empty()).then(|| Frame::data(last)))
     }

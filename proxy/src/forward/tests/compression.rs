@@ -145,3 +145,27 @@ fn head_gets_compression_headers_and_uncompressed_responses_keep_their_length() 
         );
     });
 }
+
+#[test]
+fn responses_that_wait_for_a_slow_client_do_not_end_compression() {
+    on_worker(async {
+        let text: String = (0..9000).map(|number| format!("{}\n", number * number)).collect();
+        let head = "HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length";
+        let (upstream, _) = mock_upstream(format!("{head}: {}\r\n\r\n{text}", text.len())).await;
+        let proxy = Proxy::with_site(upstream, |site| {
+            site.http.compression = Compression { codings: vec![Coding::Zstd], min_size: 10 };
+        });
+        let (mut sender, connection) = http2::Builder::new(Executor)
+            .initial_stream_window_size(1)
+            .handshake(TokioIo::new(proxy.connect(Protocol::Http2).0))
+            .await
+            .unwrap();
+        spawn_local(connection);
+        let mut unread = Vec::new();
+        for _ in 0..62 {
+            let response = sender.send_request(request_accepting("zstd")).await.unwrap();
+            assert_eq!(response.headers()["content-encoding"], "zstd");
+            unread.push(response);
+        }
+    });
+}

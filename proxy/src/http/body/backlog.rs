@@ -44,11 +44,6 @@ impl SendBuffer {
         totals.was_blocked |= is_blocked;
         std::mem::replace(&mut totals.is_blocked, is_blocked) && !is_blocked
     }
-
-    /// The number of bodies that have unsent bytes.
-    pub(crate) fn bodies(&self) -> usize {
-        lock(&self.0).bodies
-    }
 }
 
 /// The unsent bytes of one body.
@@ -57,12 +52,18 @@ pub(crate) struct Backlog(Arc<Mutex<Unsent>>);
 struct Unsent {
     buffer: SendBuffer,
     bytes: usize,
+    min_share: usize,
     reader: Option<Waker>,
 }
 
 impl Backlog {
     pub(crate) fn new(buffer: SendBuffer) -> Self {
-        Self(Arc::new(Mutex::new(Unsent { buffer, bytes: 0, reader: None })))
+        Self::with_min_share(buffer, MIN_CHUNK)
+    }
+
+    /// Creates the backlog of a body that may hold `min_share` bytes whatever the others hold.
+    pub(crate) fn with_min_share(buffer: SendBuffer, min_share: usize) -> Self {
+        Self(Arc::new(Mutex::new(Unsent { buffer, bytes: 0, min_share, reader: None })))
     }
 
     /// Whether a body of this size can exceed the limits.
@@ -73,7 +74,7 @@ impl Backlog {
     /// Waits until more of the body may be read, and returns how much. A body gets an equal share
     /// of the connection's capacity, or what the others leave. It never waits for another body.
     pub(crate) fn poll_space(&self, cx: &Context<'_>) -> Poll<usize> {
-        let Unsent { buffer, bytes, reader } = &mut *lock(&self.0);
+        let Unsent { buffer, bytes, min_share, reader } = &mut *lock(&self.0);
         let totals = lock(&buffer.0);
         let capacity = if totals.pace.is_fast() {
             FAST_CAPACITY
@@ -84,7 +85,7 @@ impl Backlog {
         };
         let capacity = capacity.max(totals.min_capacity);
         let share = capacity / (totals.bodies + usize::from(*bytes == 0));
-        let limit = capacity.saturating_sub(totals.bytes - *bytes).max(share).max(MIN_CHUNK);
+        let limit = capacity.saturating_sub(totals.bytes - *bytes).max(share).max(*min_share);
         let chunk_len = totals.pace.chunk_len().min(limit);
         let space = limit.saturating_sub(*bytes).min(chunk_len);
         // Waiting for more space is cheaper than many small reads.
@@ -138,7 +139,7 @@ impl AsRef<[u8]> for Chunk {
 impl Drop for Chunk {
     fn drop(&mut self) {
         let reader = {
-            let Unsent { buffer, bytes, reader } = &mut *lock(&self.unsent);
+            let Unsent { buffer, bytes, reader, .. } = &mut *lock(&self.unsent);
             let mut totals = lock(&buffer.0);
             *bytes -= self.cost();
             totals.bytes -= self.cost();
@@ -174,7 +175,7 @@ mod tests {
         let buffer = SendBuffer::default();
         let stalled: Vec<_> = (0..100).map(|_| fill(&Backlog::new(buffer.clone()))).collect();
         assert!(stalled[1..].iter().all(|chunks| chunks.concat().len() == MIN_CHUNK));
-        assert_eq!(buffer.bodies(), 100);
+        assert_eq!(lock(&buffer.0).bodies, 100);
         drop(stalled);
         let backlog = Backlog::new(buffer);
         let sizes: Vec<_> = (0..220).map(|_| fill(&backlog).concat().len()).collect();
