@@ -1,13 +1,15 @@
 //! Decides which transfers get large buffers.
 //!
-//! Large chunks save system calls, but a receiver that stops reading keeps them in memory. That a
-//! write succeeds proves little, because the kernel accepts megabytes for any receiver.
+//! Large chunks save system calls, but a receiver that stops reading keeps them in memory. Sockets
+//! accept [little unsent data](limit_unsent), so the speed of writes is that of the receiver.
 
 use std::io;
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::time::Instant;
 
@@ -24,13 +26,9 @@ pub(crate) const LARGE_CHUNK: usize = 128 * 1024;
 pub(crate) const MAX_WAITING_BYTES: usize = 128 << 20;
 pub(crate) const MAX_WORKER_WAITING_BYTES: usize = 2 * MAX_WAITING_BYTES;
 
-/// A fast receiver accepts this much within [`PERIOD`]: twice Linux's largest default send buffer.
-const FAST_BYTES: usize = 8 << 20;
-const PERIOD: Duration = Duration::from_secs(2);
-
-/// If it is known how much the kernel holds, an eighth of these bytes and this time are enough.
-const EARLY_BYTES: usize = FAST_BYTES / 8;
-const EARLY_PERIOD: Duration = Duration::from_millis(250);
+/// A fast receiver accepts this much within [`PERIOD`].
+const FAST_BYTES: usize = 2 << 20;
+const PERIOD: Duration = Duration::from_millis(500);
 
 /// The speed of one direction of a connection.
 #[derive(Default)]
@@ -38,23 +36,11 @@ pub(crate) struct Pace {
     since: Option<Instant>,
     bytes: usize,
     is_fast: bool,
-    is_upload: bool,
 }
 
 impl Pace {
-    /// The speed of a request body. An upstream's socket accepts only one unsent [`LARGE_CHUNK`].
-    pub(crate) fn for_upload() -> Self {
-        Self { is_upload: true, ..Self::default() }
-    }
-
     /// Records bytes that were passed on to the receiver.
     pub(crate) fn record(&mut self, len: usize) {
-        let queued = self.is_upload.then_some(LARGE_CHUNK);
-        self.record_queued(len, || queued);
-    }
-
-    /// Like [`Self::record`]. `queued` returns the bytes that the kernel has yet to deliver.
-    pub(crate) fn record_queued(&mut self, len: usize, queued: impl FnOnce() -> Option<usize>) {
         self.bytes += len;
         // Small messages rarely read the clock.
         if self.bytes % LARGE_CHUNK >= len {
@@ -63,9 +49,7 @@ impl Pace {
         let now = Instant::now();
         let elapsed = now - *self.since.get_or_insert(now);
         if elapsed > PERIOD || self.bytes >= FAST_BYTES {
-            *self = Self { since: Some(now), bytes: 0, is_fast: elapsed <= PERIOD, ..*self };
-        } else if !self.is_fast && elapsed <= EARLY_PERIOD && self.bytes >= EARLY_BYTES {
-            self.is_fast = queued().is_some_and(|queued| self.bytes - EARLY_BYTES >= queued);
+            *self = Self { since: Some(now), bytes: 0, is_fast: elapsed <= PERIOD };
         }
     }
 
@@ -96,35 +80,25 @@ impl Pace {
     }
 }
 
+/// Keeps the kernel from accepting megabytes for a TCP peer that does not read. They would take
+/// memory, delay pings, and make the peer seem fast. Connections inherit this from their listener.
+pub(crate) fn limit_unsent(socket: &impl AsFd) {
+    // If this fails, the kernel only buffers more.
+    let _ = SockRef::from(socket).set_tcp_notsent_lowat(LARGE_CHUNK as u32);
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn only_bytes_that_were_delivered_quickly_shorten_the_trial() {
-        for (queued, millis, is_fast) in [
-            (Some(1 << 20), 1, true),
-            (Some(3 << 19), 1, false),
-            (None, 1, false),
-            (Some(0), 5, false),
-        ] {
-            let mut pace = Pace::default();
-            for _ in 0..(2 << 20) / MIN_CHUNK {
-                tokio::time::advance(Duration::from_millis(millis)).await;
-                pace.record_queued(MIN_CHUNK, || queued);
-            }
-            assert_eq!(pace.is_fast(), is_fast, "{queued:?} {millis}");
-        }
-    }
 
     #[tokio::test(start_paused = true)]
     async fn a_receiver_is_fast_only_while_it_keeps_up() {
         for len in [1000, MIN_CHUNK - 1, LARGE_CHUNK] {
             let mut pace = Pace::default();
             for (pause, mebibytes, is_fast) in
-                [(0, 6, false), (3, 6, false), (0, 4, true), (1, 1, true), (3, 1, false)]
+                [(0, 1, false), (600, 1, false), (0, 2, true), (200, 1, true), (600, 1, false)]
             {
-                tokio::time::advance(Duration::from_secs(pause)).await;
+                tokio::time::advance(Duration::from_millis(pause)).await;
                 (0..(mebibytes << 20) / len).for_each(|_| pace.record(len));
                 assert_eq!(pace.is_fast(), is_fast, "{len} {pause} {mebibytes}");
             }

@@ -103,7 +103,7 @@ impl Metered {
             is_bulk: false,
             has_paused: false,
             closing: Closing::No,
-            pace: Pace::for_upload(),
+            pace: Pace::default(),
         }
     }
 

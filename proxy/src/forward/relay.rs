@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use rustls::AlertDescription;
 use socket2::SockRef;
-use tcp_send_queue::unacknowledged;
 use tokio::io::{AsyncWrite, ReadBuf};
 use tokio::time::{Instant, sleep_until};
 
@@ -318,8 +317,7 @@ impl Direction {
                     self.state = ends.after_last_read(self.sender, from, read)?;
                     return Poll::Ready(Ok(()));
                 }
-                let queued = || unacknowledged(to.tcp()?).ok()?.try_into().ok();
-                self.pace.record_queued(bytes.len(), queued);
+                self.pace.record(bytes.len());
                 let sent = poll_send(cx, to, &mut bytes, transferred);
                 if sent.is_pending() {
                     (self.state, self.backlog) = (State::Writing, bytes.to_vec());

@@ -30,6 +30,7 @@ use crate::http::body::RequestBody;
 use crate::http::headers::ForwardedHeaders;
 use crate::http::respond::ForwardError;
 use crate::http::upstream_error::UpstreamError;
+use crate::pace::limit_unsent;
 use crate::peers::connection::ClientConnection;
 use crate::peers::postgres;
 use crate::peers::proxy_protocol::local_header;
@@ -114,7 +115,6 @@ impl Connection {
         let stream = connected.map_err(|_| ForwardError::ConnectTimeout(settings.connect))??;
         let is_http2 =
             server.url.protocol() == UpstreamProtocol::Http2 || stream.negotiated_http2();
-        stream.limit_unsent();
         if is_http2 {
             stream.enable_keepalive();
         }
@@ -373,6 +373,9 @@ pub(super) async fn connect(
 ) -> Result<Stream, ForwardError> {
     let connected = server.addresses.connect(endpoint, can_fall_back).await;
     let mut stream = connected.map_err(ForwardError::Unreachable)?;
+    if let Stream::Tcp(tcp) = &stream {
+        limit_unsent(tcp);
+    }
     // The PROXY header precedes TLS, because it is meant for the program that accepts.
     stream.write_all(header).await.map_err(ForwardError::Unreachable)?;
     let stream = match (stream, &server.tls, server.url.address()) {

@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::client::TlsStream;
 
-use crate::pace::{LARGE_CHUNK, Pace};
+use crate::pace::Pace;
 use crate::peers::send_queue::SendQueue;
 use crate::peers::socket::Socket;
 use crate::peers::transport::{RecordPosition, Transport, received_alert};
@@ -51,14 +51,6 @@ impl Stream {
             Ok(Err(error)) if is_refusal(&error) => Err(error),
             _ => Ok(()),
         }
-    }
-
-    /// Keeps the kernel from accepting megabytes for a server that does not read. They would take
-    /// memory, and make the server seem fast.
-    pub(super) fn limit_unsent(&self) {
-        let Some(tcp) = self.tcp() else { return };
-        // If this fails, the kernel only buffers more.
-        let _ = SockRef::from(tcp).set_tcp_notsent_lowat(LARGE_CHUNK as u32);
     }
 
     /// Enables TCP keepalive.

@@ -7,6 +7,8 @@ use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
+use crate::pace::limit_unsent;
+
 /// How many connections the kernel completes before the proxy accepts them.
 pub(crate) const BACKLOG: i32 = 4096;
 
@@ -104,6 +106,7 @@ fn listen(socket: Socket, address: SocketAddr) -> io::Result<TcpListener> {
 /// `TCP_NODELAY`, small writes are sent immediately. Setting it for each connection would need
 /// another system call.
 fn configure(listener: &Socket) -> io::Result<()> {
+    limit_unsent(listener);
     listener.set_tcp_nodelay(true)
 }
 

@@ -33,10 +33,6 @@ struct Totals {
 }
 
 impl SendBuffer {
-    pub(super) fn for_upload() -> Self {
-        Self(Arc::new(Mutex::new(Totals { pace: Pace::for_upload(), ..Totals::default() })))
-    }
-
     /// Records whether an HTTP/1 connection waits for its socket. Returns whether that has just
     /// ended, so that the caller must poll the body again.
     pub(crate) fn set_blocked(&self, is_blocked: bool) -> bool {

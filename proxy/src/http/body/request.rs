@@ -116,7 +116,7 @@ impl RequestBody {
     fn new(progress: &Rc<Progress>, continue_gate: Option<ContinueGate>) -> Self {
         let size = progress.incoming.borrow().as_ref().map(Body::size_hint).unwrap_or_default();
         Self(Some(Box::new(Stream {
-            backlog: Backlog::is_needed(&size).then(|| Backlog::new(SendBuffer::for_upload())),
+            backlog: Backlog::is_needed(&size).then(|| Backlog::new(SendBuffer::default())),
             stall: StallTimer::new(progress.stall),
             remaining: progress.max,
             progress: Rc::clone(progress),
