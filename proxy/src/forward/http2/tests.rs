@@ -190,17 +190,20 @@ fn settings_are_sent_once_and_apply_before_their_acknowledgement() {
     on_worker(async {
         let (_served, mut io) = Served::new().await;
         let data = frame(frames::DATA, 0, 1, &[0; 1 << 14]).repeat(32);
+        io.write_all(&[frames::PREFACE, &frame(frames::SETTINGS, 0, 0, &[])].concat())
+            .await
+            .unwrap();
+        let (mut kinds, _) =
+            read_frames_until(&mut io, |kind, _| kind == frames::WINDOW_UPDATE).await;
         let input = [
-            frames::PREFACE,
-            &frame(frames::SETTINGS, 0, 0, &[]),
-            &frame(frames::HEADERS, END_HEADERS, 1, POST),
+            &frame(frames::HEADERS, END_HEADERS, 1, POST)[..],
             &data,
             &frame(frames::SETTINGS, ACK, 0, &[]),
             &data,
             &frame(frames::PING, 0, 0, &[0; 8]),
         ];
         io.write_all(&input.concat()).await.unwrap();
-        let (kinds, _) = read_frames_until(&mut io, |kind, _| kind == frames::PING).await;
+        kinds.extend(read_frames_until(&mut io, |kind, _| kind == frames::PING).await.0);
         assert!(!kinds.contains(&frames::RST_STREAM), "{kinds:?}");
         // The second one acknowledges the client's.
         assert_eq!(kinds.iter().filter(|&&kind| kind == frames::SETTINGS).count(), 2);
