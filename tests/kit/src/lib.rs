@@ -17,6 +17,7 @@
 //! partitioned. The [`Network`] is a bridge in a separate namespace, so no packet reaches this
 //! machine's interfaces. Everything exits with the process that created it, even if that is killed.
 //! [`Cluster`] and [`Machine`] set up the product on such hosts with its own commands.
+//! A [`PacketLink`] connects two hosts with a given rate, delay and loss.
 //!
 //! [`io::Result`]: std::io::Result
 
@@ -43,6 +44,7 @@ pub mod namespaces;
 mod network;
 mod openssl_authority;
 mod orphan;
+mod packet_link;
 mod postgres;
 mod program;
 pub mod tool;
@@ -56,6 +58,7 @@ pub use machine::{Machine, PASSWORD, SITE, TLS_NAME};
 pub use network::{Network, Partition};
 pub use openssl_authority::{NEW_KEY, OpensslAuthority};
 pub use orphan::Orphan;
+pub use packet_link::{LinkShape, PacketLink};
 pub use postgres::PostgresServer;
 pub use program::{CommandOutput, Program, binaries, binary, link_program, run};
 
