@@ -27,6 +27,7 @@ mod names;
 mod ocsp;
 mod operator_drill;
 mod passthrough;
+mod peer_matrix;
 mod plain;
 mod proxy_pool;
 mod proxy_protocol;

@@ -1,0 +1,131 @@
+//! The peer matrix: transfers between real HTTP clients and upstreams, through the proxy.
+//!
+//! `peer_matrix/table.toml` defines the cells, and `docs/internals/testing.md` says how to select them.
+
+mod bodies;
+mod driver;
+mod front;
+mod round;
+mod table;
+mod world;
+
+use std::sync::Mutex;
+use std::time::Instant;
+use std::{env, fs, io, thread};
+
+use hsm_e2e::tool;
+use regex::Regex;
+
+use front::{Front, Proxy};
+use round::Round;
+use table::{Cell, Table};
+use world::{Lane, World};
+
+/// Each round needs its own ports, and a proxy listens on all of them from its start.
+const MAX_ROUNDS_PER_PROCESS: usize = 10;
+
+/// The control repeats a race at least this often, so that it rarely passes by luck.
+const MIN_CONTROL_ROUNDS: usize = 10;
+
+#[test]
+#[ignore = "needs privileged, iproute2, nftables, java, java-http, go, node, chromium"]
+fn the_cells_of_known_faults_pass() {
+    let table = Table::read();
+    let cells = table.cells().into_iter().filter(|cell| cell.scenario.ci);
+    assert_cells(&table, cells, |world, lane, cell| {
+        run(world, lane, cell, Proxy::Ours, rounds(cell))
+    });
+}
+
+#[test]
+#[ignore = "manual: takes minutes; needs privileged, iproute2, nftables, java, java-http, go, \
+            go-h2c, node, chromium, firefox, nss, dotnet, python-http, pypi, django, caddy"]
+fn no_cell_fails_that_the_control_passes() {
+    let table = Table::read();
+    assert_cells(&table, table.cells().into_iter(), |world, lane, cell| {
+        let mut rounds = rounds(cell);
+        if run(world, lane, cell, Proxy::Ours, rounds) {
+            return true;
+        }
+        if cell.scenario.rounds.is_some() {
+            rounds = rounds.max(MIN_CONTROL_ROUNDS);
+        }
+        !run(world, lane, cell, Proxy::Caddy, rounds) && cell.scenario.control_may_fail
+    });
+}
+
+/// Checks the selected cells concurrently, because most of them wait for a link or a reader.
+fn assert_cells<'a>(
+    table: &'a Table,
+    cells: impl Iterator<Item = Cell<'a>>,
+    is_acceptable: impl Fn(&World, &Lane, &Cell) -> bool + Sync,
+) {
+    tool::require_privileged();
+    tool::require_all(["ip", "nft", "java", "go", "node", "chromium"]);
+    let filter = Regex::new(&env::var("HSM_TEST_CELLS").unwrap_or_default()).unwrap();
+    let cells: Vec<_> = cells.filter(|cell| filter.is_match(&cell.to_string())).collect();
+    assert!(!cells.is_empty(), "HSM_TEST_CELLS matches no cell");
+    let world = World::start(table, number("HSM_TEST_THREADS").unwrap_or(8).min(cells.len()));
+    let queue = Mutex::new(cells.iter());
+    let next = || queue.lock().unwrap().next();
+    let failed = Mutex::new(Vec::new());
+    thread::scope(|scope| {
+        for lane in &world.lanes {
+            scope.spawn(|| {
+                while let Some(cell) = next() {
+                    if !is_acceptable(&world, lane, cell) {
+                        failed.lock().unwrap().push(cell.to_string());
+                    }
+                }
+            });
+        }
+    });
+    let mut failed = failed.into_inner().unwrap();
+    failed.sort();
+    println!("{} of {} cells failed", failed.len(), cells.len());
+    assert!(failed.is_empty(), "these cells failed:\n{}", failed.join("\n"));
+}
+
+/// Repeats a cell until a round fails, and prints the result. Returns whether all rounds passed.
+fn run(world: &World, lane: &Lane, cell: &Cell, proxy: Proxy, rounds: usize) -> bool {
+    let client = world.client(cell.client);
+    let route = world.route(lane, cell);
+    let per_process = if cell.scenario.event.is_some() { 1 } else { MAX_ROUNDS_PER_PROCESS };
+    let connections = cell.transfers().count();
+    let started_at = Instant::now();
+    let mut passed = 0;
+    let mut outcome: io::Result<()> = Ok(());
+    let mut log = String::new();
+    while passed < rounds && outcome.is_ok() {
+        let ports = world.ports(per_process.min(rounds - passed) * connections);
+        let front = Front::start(proxy, world, &route, cell, &ports);
+        let round = Round { world, cell, client, front: &front };
+        outcome = ports.chunks(connections).try_for_each(|ports| {
+            round.run(ports)?;
+            passed += 1;
+            Ok(())
+        });
+        log = fs::read_to_string(front.path("log")).unwrap();
+    }
+    let seconds = started_at.elapsed().as_secs();
+    let summary = format!("{proxy:?} {cell}: {passed} of {rounds} rounds, {seconds} s");
+    match &outcome {
+        Ok(()) => println!("pass {summary}"),
+        Err(error) => {
+            let lines: Vec<_> = log.lines().collect();
+            let tail = lines[lines.len().saturating_sub(5)..].join("\n    ");
+            println!("FAIL {summary}: {error}\n    {tail}");
+        }
+    }
+    outcome.is_ok()
+}
+
+fn rounds(cell: &Cell) -> usize {
+    let repeated = cell.scenario.rounds.filter(|_| cell.link.is_none());
+    number("HSM_TEST_COUNT").or(repeated).unwrap_or(1)
+}
+
+fn number(variable: &str) -> Option<usize> {
+    let number = env::var(variable).ok()?.parse().ok().filter(|&number| number > 0);
+    Some(number.unwrap_or_else(|| panic!("{variable} must be a positive number")))
+}

@@ -1,0 +1,48 @@
+// As the clients' partner, this upstream also sends the headers that browsers need.
+const { createHash } = require("crypto");
+const fs = require("fs");
+const { extname } = require("path");
+const { pipeline } = require("stream/promises");
+const { setTimeout: sleep } = require("timers/promises");
+
+const TYPES = { ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml" };
+
+async function* paced(chunks, rate, gate) {
+  let total = 0;
+  for await (const chunk of chunks) {
+    yield chunk;
+    total += chunk.length;
+    if (rate) await sleep((1000 * chunk.length) / rate);
+    if (gate && total >= 256 * 1024) {
+      fs.writeFileSync(gate, "");
+      while (fs.existsSync(gate)) await sleep(50);
+      gate = null;
+    }
+  }
+}
+
+async function handle(request, response) {
+  const url = new URL(request.url, "http://upstream");
+  const { delay, rate, gate } = Object.fromEntries(url.searchParams);
+  const file = url.pathname.slice(1);
+  response.setHeader("access-control-allow-origin", "*");
+  response.setHeader("timing-allow-origin", "*");
+  response.setHeader("content-type", TYPES[extname(file)] ?? "application/octet-stream");
+  if (file === "refuse") {
+    response.statusCode = 413;
+    return response.end("refused");
+  }
+  await sleep(Number(delay ?? 0));
+  if (request.method === "POST") {
+    const hash = createHash("sha256");
+    for await (const chunk of paced(request, Number(rate), gate)) hash.update(chunk);
+    return response.end(hash.digest("hex"));
+  }
+  response.setHeader("cache-control", "max-age=3600");
+  response.setHeader("content-length", fs.statSync(file).size);
+  await pipeline(paced(fs.createReadStream(file), 0, gate), response);
+}
+
+require(process.env.VERSION === "2" ? "http2" : "http")
+  .createServer((request, response) => handle(request, response).catch(console.error))
+  .listen(process.env.PORT, "0.0.0.0", () => console.log("ready"));
