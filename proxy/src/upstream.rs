@@ -15,6 +15,7 @@ mod connect;
 mod endpoint;
 #[cfg(test)]
 mod executor;
+mod fallback;
 mod first_check;
 mod frames;
 mod framing;
@@ -36,6 +37,7 @@ mod probe;
 mod relayed;
 mod resolve;
 mod restart;
+mod retry;
 mod send;
 mod server_pools;
 mod sharing;
@@ -79,11 +81,12 @@ pub(crate) use send::Outgoing;
 pub(crate) use stream::{Resettable, Stream};
 
 use balance::{Affinity, Balancer};
-use budget::{Failover, RetryBudget};
+use budget::RetryBudget;
 use endpoint::Rank;
+use fallback::Fallback;
 use group::{Server, Sticky};
 use pool::Pool;
-use send::{Retry, SendError};
+use retry::{Alternatives, Outcome, Retries, Step};
 use server_pools::{Pinned, ServerPools};
 
 /// Maximum size of the read and write buffers of an upstream connection.
@@ -205,25 +208,20 @@ struct Tried {
     has_awaited_check: bool,
     /// Set once the request waits for a restart of the only server.
     restart_deadline: Option<Instant>,
-    retried: Option<Box<RetriedStatus>>,
+    fallbacks: Vec<Fallback>,
+    session: Session,
 }
 
-/// The answers with one of `retry-statuses` after which another server was tried.
-struct RetriedStatus {
-    /// The last one, which the client gets if no other server answers.
-    response: UpstreamResponse,
-    failures: Vec<(Rc<Pool>, ForwardError)>,
-}
-
-impl RetriedStatus {
-    /// Counts the statuses against their servers, once another one has done better. A URL that
-    /// fails everywhere must eject none.
-    #[cold]
-    fn count_failures(&self, upstream: &ServerGroup, path: Option<&PathAndQuery>) {
-        for (pool, failure) in &self.failures {
-            record_failure(upstream, pool, failure, path.map_or("", PathAndQuery::path), true);
-        }
-    }
+/// The state of the server that a client's sticky cookie names.
+#[derive(Default)]
+enum Session {
+    /// The request has not failed there. Any server that answers gets the session.
+    #[default]
+    Untried,
+    /// It is healthy, and keeps the session although the request takes a detour.
+    Healthy,
+    /// It has failed, and loses the session if another server does better.
+    Failed,
 }
 
 impl Tried {
@@ -234,12 +232,7 @@ impl Tried {
         failure: ForwardError,
         record: Option<&UpstreamRecord>,
     ) -> Result<(UpstreamResponse, Option<String>), ForwardError> {
-        let retried = self.retried.take().ok_or(failure)?;
-        if let Some((record, (pool, _))) = record.zip(retried.failures.last()) {
-            record.begin(&pool.url);
-            record.answered(retried.response.0.status());
-        }
-        Ok((retried.response, None))
+        Ok((self.fallbacks.pop().ok_or(failure)?.deliver(record)?, None))
     }
 
     /// Records that the address of `pool` failed.
@@ -289,13 +282,13 @@ impl Upstreams {
     /// Sends a client's request to a server of `upstream`, and waits for the head of the response.
     /// Dropping the future closes the connection.
     ///
-    /// If a server does not respond, another one is tried, as far as [`Failover`] allows. This
+    /// If a server does not respond, another one is tried, as far as [`Retries`] allows. This
     /// requires that the server has not processed the request, or that the request is idempotent
     /// (RFC 9110, section 9.2.2) and has no body or a stored one. If the only server is
     /// unreachable, the request [waits for it](restart).
     ///
     /// Also returns a `Set-Cookie` value that pins the client to the same server, if the group is
-    /// sticky and the client does not have that cookie yet.
+    /// sticky and the client is new, or its [`Session`] moves.
     ///
     /// Each server that is tried is written to `record`, which also passes the request's trace on
     /// to it, if there is one.
@@ -328,9 +321,15 @@ impl Upstreams {
             sticky_server: login.map(|login| login.0).or(by_cookie.map(|sticky| sticky.server)),
         };
         let mut tried = Tried::default();
-        let mut failover = Failover::new(upstream.retries, self.settings.response);
+        if let Some(((server, _), sticky)) = login.zip(by_cookie)
+            && server != sticky.server
+            && group.servers[sticky.server].is_up()
+        {
+            tried.session = Session::Healthy;
+        }
+        let mut retries = Retries::new(upstream.retries, self.settings.response);
         let mut last_error = ForwardError::NoServer;
-        loop {
+        'choose: loop {
             if group.needs_first_check(upstream, &tried) {
                 Box::pin(group.await_first_check(upstream, &mut tried, self.settings.connect))
                     .await;
@@ -366,95 +365,92 @@ impl Upstreams {
                 continue;
             };
             let has_other = tried.pools.len() + 1 < addresses;
-            let can_fail_over = has_other && failover.may_repeat();
             if let Some(record) = record {
                 record.begin(&pool.url);
             }
-            let trace = record.and_then(UpstreamRecord::trace);
-            let mut response = match send::send(
-                pool,
-                &self.settings,
-                client,
-                outgoing,
-                can_fail_over,
-                trace,
-            )
-            .await
-            {
-                Ok(response) => {
-                    pool.endpoint().health.succeeded();
-                    if let Some(retried) = &tried.retried {
-                        retried.count_failures(upstream, path.as_ref());
-                    }
-                    response
-                }
-                Err(SendError { failure, retry: Some(Retry::Answered(mut answered)) }) => {
-                    tried.add(server, pool, &failure);
-                    tried.preferred = None;
-                    let repeated = answered.repeat(|retry| {
-                        let retry = group.has_alternative(upstream, &tried).then_some(retry)?;
-                        failover.admit(retry, &group.budget)
-                    });
-                    if let Some(repeated) = repeated {
-                        outgoing = repeated;
-                        let mut failures =
-                            tried.retried.take().map(|it| it.failures).unwrap_or_default();
-                        failures.push((Rc::clone(pool), failure));
-                        tried.retried =
-                            Some(Box::new(RetriedStatus { response: answered.response, failures }));
-                        continue;
-                    }
-                    answered.response
-                }
-                Err(SendError { failure, retry }) => {
-                    server.update();
-                    tried.add(server, pool, &failure);
-                    let has_sibling = server.has_untried(&tried.pools);
-                    let is_unreachable = matches!(failure, ForwardError::Unreachable(_));
-                    if is_unreachable && !has_sibling && upstream.waits_for_restart() {
-                        let deadline = &mut tried.restart_deadline;
-                        let wait = server.restart_queue.wait(
-                            pool.server(),
-                            deadline,
-                            self.settings.connect,
-                        );
-                        if Box::pin(wait).await
-                            && let Some(Retry::Unprocessed(retry) | Retry::Idempotent(retry)) =
-                                retry
-                        {
-                            outgoing = retry;
-                            tried.pools.clear();
-                            continue;
+            let mut response = loop {
+                let trace = record.and_then(UpstreamRecord::trace);
+                let settings = &self.settings;
+                let sending =
+                    send::send(pool, settings, client, outgoing, &retries, has_other, trace);
+                let mut error = match sending.await {
+                    Ok(response) => {
+                        pool.endpoint().health.succeeded();
+                        // Statuses count only now: a URL that fails everywhere must eject none.
+                        for Fallback { pool, status, .. } in &tried.fallbacks {
+                            let failure = ForwardError::UpstreamStatus(*status);
+                            record_failure(upstream, pool, &failure, path.as_ref(), true);
                         }
+                        break response;
                     }
-                    let falls_back = has_sibling && is_unreachable;
-                    let endpoint = pool.endpoint();
-                    let has_waited = tried.restart_deadline.is_some();
-                    let is_routine =
-                        falls_back && (endpoint.is_standby() || endpoint.is_gone() || has_waited);
-                    if !is_routine {
-                        let path = path.as_ref().map_or("", PathAndQuery::path);
-                        record_failure(upstream, pool, &failure, path, addresses > 1);
-                    }
-                    let retry = match retry.filter(|_| has_other || has_sibling) {
-                        // `retries = 0` excludes other servers, but not a name's other addresses.
-                        Some(Retry::Unprocessed(retry)) if falls_back && upstream.retries == 0 => {
-                            Some(retry)
+                    Err(error) => error,
+                };
+                let endpoint = pool.endpoint();
+                let leads_here = |it: Sticky| it.address.is_none_or(|hash| hash == endpoint.hash);
+                if tried.pools.is_empty() && cookie.is_some_and(leads_here) {
+                    let has_failed = error.failure.affects_health();
+                    tried.session = if has_failed { Session::Failed } else { Session::Healthy };
+                }
+                server.update();
+                tried.add(server, pool, &error.failure);
+                let has_sibling = server.has_untried(&tried.pools);
+                let falls_back = has_sibling && error.outcome == Outcome::Unreachable;
+                let others = Alternatives {
+                    has_any: has_other || has_sibling,
+                    has_healthy: group.has_alternative(upstream, &tried),
+                    has_sibling,
+                    may_restart: upstream.members.len() == 1,
+                };
+                let now = Instant::now();
+                let mut step =
+                    retries.decide(error.outcome, error.replay(), others, &group.budget, now);
+                if step == Step::AwaitRestart {
+                    let deadline = &mut tried.restart_deadline;
+                    let wait =
+                        server.restart_queue.wait(pool.server(), deadline, self.settings.connect);
+                    step = if Box::pin(wait).await { step } else { Step::Stop };
+                }
+                let has_waited = tried.restart_deadline.is_some();
+                let is_routine = endpoint.is_standby() || endpoint.is_gone() || has_waited;
+                let path = path.as_ref();
+                match (step, error.response.take()) {
+                    (Step::Stop, Some(response)) => {
+                        if let Some(progress) = error.outgoing.and_then(|it| it.progress) {
+                            progress.release_body();
                         }
-                        retry => retry.and_then(|retry| failover.admit(retry, &group.budget)),
-                    };
-                    let Some(retry) = retry else { return tried.give_up(failure, record) };
-                    outgoing = retry;
+                        break response;
+                    }
+                    (_, Some(response)) => {
+                        tried.fallbacks.push(Box::pin(Fallback::read(pool, response)).await);
+                    }
+                    (Step::Resend, _) => drop(tried.pools.pop()),
+                    (Step::AwaitRestart, _) => tried.pools.clear(),
+                    _ if falls_back && is_routine => {}
+                    _ => record_failure(upstream, pool, &error.failure, path, addresses > 1),
+                }
+                match error.outgoing.filter(|_| step != Step::Stop).and_then(Outgoing::rewind) {
+                    Some(again) => outgoing = again,
+                    None => return tried.give_up(error.failure, record),
+                }
+                if step == Step::FailOver {
                     tried.preferred = falls_back.then_some(index);
-                    last_error = failure;
-                    continue;
+                    last_error = error.failure;
+                }
+                if step != Step::Resend {
+                    continue 'choose;
                 }
             };
             if let Some(latency) = record.and_then(|record| record.answered(response.0.status())) {
                 pool.response_times.observe(latency);
             }
             response.1.path = path;
-            let cookie = new_cookie(upstream, index, server, pool, cookie, client);
+            let status = response.0.status();
+            let is_error = || status.is_server_error() || send::is_listed(pool, status);
+            let cookie = match tried.session {
+                Session::Healthy => None,
+                Session::Failed if is_error() => None,
+                _ => new_cookie(upstream, index, server, pool, cookie, client),
+            };
             return Ok((response, cookie));
         }
     }
@@ -536,11 +532,11 @@ fn record_failure(
     upstream: &ServerGroup,
     pool: &Pool,
     failure: &ForwardError,
-    path: &str,
+    path: Option<&PathAndQuery>,
     has_others: bool,
 ) {
     if failure.is_upstream_error() {
-        pool.log_failure(failure, path);
+        pool.log_failure(failure, path.map_or("", PathAndQuery::path));
     }
     update_health(upstream, pool, failure, has_others);
 }

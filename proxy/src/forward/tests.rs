@@ -8,6 +8,7 @@ mod buffering;
 mod client_certificates;
 mod compression;
 mod delivery;
+mod failing_url;
 mod failure_log;
 mod files;
 mod forged_headers;

@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 
 use super::http1::DirectBody;
@@ -18,6 +19,8 @@ pub(crate) enum UpstreamBody {
     /// Read by the task of hyper's connection.
     Hyper(Incoming),
     Http2(RecvBody),
+    /// Read completely, before a retry.
+    Stored(Full<Bytes>),
 }
 
 impl UpstreamBody {
@@ -34,6 +37,7 @@ impl UpstreamBody {
     ) -> Poll<Option<Result<Frame<Bytes>, UpstreamError>>> {
         match self {
             Self::Direct(body) => body.poll_frame(cx, limit).map(Result::transpose),
+            Self::Stored(body) => Pin::new(body).poll_frame(cx).map_err(|never| match never {}),
             Self::Hyper(body) => Pin::new(body).poll_frame(cx).map_err(UpstreamError::from),
             Self::Http2(body) => Pin::new(body).poll_frame(cx).map_err(UpstreamError::from),
         }
@@ -55,6 +59,7 @@ impl Body for UpstreamBody {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Direct(body) => body.is_complete(),
+            Self::Stored(body) => body.is_end_stream(),
             Self::Hyper(body) => body.is_end_stream(),
             Self::Http2(body) => body.is_end_stream(),
         }
@@ -65,6 +70,7 @@ impl Body for UpstreamBody {
             Self::Direct(body) => {
                 body.remaining().map_or_else(SizeHint::default, SizeHint::with_exact)
             }
+            Self::Stored(body) => body.size_hint(),
             Self::Hyper(body) => body.size_hint(),
             Self::Http2(body) => body.size_hint(),
         }

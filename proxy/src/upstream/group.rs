@@ -307,11 +307,6 @@ impl ServerGroup {
         self.members.first()?.server.options.hash_balance_factor
     }
 
-    /// Whether requests wait for an unreachable server, because there is no other.
-    pub(super) fn waits_for_restart(&self) -> bool {
-        self.members.len() == 1 && self.retries > 0
-    }
-
     /// Whether the servers are reached by TLS.
     pub(crate) fn has_tls(&self) -> bool {
         self.members.iter().any(|member| member.server.url.scheme() == UpstreamScheme::Https)

@@ -20,7 +20,7 @@ use crate::http::upstream_error::UpstreamError;
 /// dropping the lease closes it.
 pub(crate) struct Lease {
     // Dropped before `in_flight`, which may then give the connection's permit to another client.
-    connection: Connection,
+    connection: Option<Connection>,
     in_flight: InFlight,
     continue_gate: Option<ContinueGate>,
     /// The upload progress. If the request body failed, the upstream is not at fault.
@@ -31,19 +31,19 @@ pub(crate) struct Lease {
     pub(super) is_grpc: bool,
     /// Whether the response shows that the upstream does not want the rest of the request body.
     pub(super) refuses_body: bool,
-    /// Set only by [`Self::check_framing`].
+    /// Set only by [`Self::hold`].
     is_reusable: bool,
 }
 
 impl Lease {
+    /// Creates a lease without a connection, which is enough for a stored response.
     pub(super) fn new(
-        connection: Connection,
         in_flight: InFlight,
         continue_gate: Option<ContinueGate>,
         progress: Option<Rc<Progress>>,
     ) -> Self {
         Self {
-            connection,
+            connection: None,
             in_flight,
             continue_gate,
             progress,
@@ -53,15 +53,6 @@ impl Lease {
             refuses_body: false,
             is_reusable: false,
         }
-    }
-
-    /// Closes the connection, so that the request can be retried on another one.
-    pub(super) fn release(self) -> InFlight {
-        self.in_flight
-    }
-
-    pub(super) fn connection(&mut self) -> &mut Connection {
-        &mut self.connection
     }
 
     /// The URL of the server.
@@ -82,27 +73,34 @@ impl Lease {
         )
     }
 
-    /// Decides from the response head whether the connection may carry another request.
-    pub(super) fn check_framing(&mut self, response: &Response<impl Body>) {
-        self.is_reusable = self.connection.is_http2() || has_certain_end(response);
+    /// Whether the upstream has not been handed all of the request body.
+    pub(super) fn is_uploading(&self) -> bool {
+        self.progress.as_ref().is_some_and(|progress| !progress.has_ended())
+    }
+
+    /// Takes the connection, and decides from its response whether it may carry another request.
+    pub(super) fn hold(&mut self, connection: Connection, response: &Response<impl Body>) {
+        self.is_reusable = connection.is_http2() || has_certain_end(response);
+        self.connection = Some(connection);
     }
 
     /// Returns the connection to the pool after the response was read completely, if it is
     /// reusable. If the upload is still in progress, that happens when it ends.
     pub(crate) fn finish(mut self) {
+        let Some(connection) = self.connection else { return };
         if let Some(continue_gate) = &self.continue_gate {
             continue_gate.on_response_end();
         }
         let Some(upload) = self.progress.take().filter(|progress| !progress.has_ended()) else {
             // Otherwise the connection is reset, so that its port does not stay in `TIME_WAIT`.
             if self.is_reusable {
-                self.connection.request_done();
-                self.in_flight.pool().put(self.connection);
+                connection.request_done();
+                self.in_flight.pool().put(connection);
             }
             return;
         };
-        self.connection.request_done();
-        let Self { connection, in_flight, refuses_body, is_reusable, .. } = self;
+        connection.request_done();
+        let Self { in_flight, refuses_body, is_reusable, .. } = self;
         spawn_local(async move {
             if upload.finish_upload(refuses_body).await && is_reusable {
                 in_flight.pool().put(connection);
@@ -157,8 +155,8 @@ impl Lease {
                 } else {
                     ""
                 };
-                let goaway = self.connection.goaway().map(|goaway| format!("; {goaway}"));
-                let goaway = goaway.unwrap_or_default();
+                let goaway = self.connection.as_ref().and_then(Connection::goaway);
+                let goaway = goaway.map(|goaway| format!("; {goaway}")).unwrap_or_default();
                 let reason = format!("the response ended early{missing}: {error}{goaway}{hint}");
                 (AbortReason::Closed, reason)
             }

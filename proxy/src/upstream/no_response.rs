@@ -5,7 +5,9 @@ use std::fmt;
 use http::Request;
 use hyper::client::conn::TrySendError;
 
+use super::connect::Connection;
 use super::frames::GoAway;
+use super::retry::Outcome;
 use crate::http::body::RequestBody;
 use crate::http::upstream_error::UpstreamError;
 
@@ -43,9 +45,16 @@ impl NoResponse {
             })
     }
 
-    /// Whether the connection or the stream ended before a response arrived.
-    pub(super) fn is_closed(&self) -> bool {
-        !matches!(self.error, UpstreamError::Protocol(_))
+    /// Classifies the failure for the retry decision.
+    pub(super) fn outcome(&self, connection: &Connection, is_reused: bool) -> Outcome {
+        match self.is_unprocessed() {
+            true if connection.goaway().is_some_and(|it| it.is_routine()) => Outcome::Rotated,
+            true if is_reused || connection.is_http2() => Outcome::Refused,
+            true => Outcome::Unsent,
+            false if matches!(self.error, UpstreamError::Protocol(_)) => Outcome::Fatal,
+            false if is_reused => Outcome::Stale,
+            false => Outcome::Closed,
+        }
     }
 
     /// Whether the error concerns only one HTTP/2 stream, and not its connection.
@@ -105,19 +114,12 @@ impl fmt::Display for GoAway {
 
 #[cfg(test)]
 mod tests {
-    use std::future::pending;
-
-    use bytes::Bytes;
     use h2::Reason;
-    use http_body_util::{BodyExt, Empty};
-    use hyper::client::conn::http2;
-    use hyper_util::rt::TokioIo;
     use tokio::task::{LocalSet, spawn_local};
 
     use super::*;
-    use crate::upstream::Executor;
 
-    /// Returns the failure of a request whose stream is reset by the server, or else by its body.
+    /// Returns the failure of a request whose stream is reset by the server, or else by the proxy.
     async fn reset(reason: Reason, is_by_server: bool) -> NoResponse {
         let (client, server) = tokio::io::duplex(4096);
         spawn_local(async move {
@@ -130,15 +132,15 @@ mod tests {
                 open.push((request, response));
             }
         });
-        let (mut sender, connection) =
-            http2::handshake(Executor, TokioIo::new(client)).await.unwrap();
+        let (mut sender, connection) = h2::client::handshake(client).await.unwrap();
         spawn_local(connection);
-        let body = Empty::<Bytes>::new().map_err(|never| -> h2::Error { match never {} });
-        let body = body.with_trailers(async move {
-            if is_by_server { pending().await } else { Some(Err(h2::Error::from(reason))) }
-        });
-        let request = Request::post("http://example.org/").body(body.boxed_unsync()).unwrap();
-        let error = UpstreamError::from(sender.send_request(request).await.unwrap_err());
+        let request = Request::post("http://example.org/").body(()).unwrap();
+        let (response, mut stream) = sender.send_request(request, false).unwrap();
+        if !is_by_server {
+            // `BodyWriter` passes a client's reset on like this.
+            stream.send_reset(reason);
+        }
+        let error = UpstreamError::from(response.await.unwrap_err());
         assert_eq!(error.http2().and_then(h2::Error::reason), Some(reason));
         error.into()
     }

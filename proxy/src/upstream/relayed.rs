@@ -11,13 +11,13 @@ use http::HeaderMap;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::balance::Affinity;
-use super::budget::Failover;
 use super::connect::connect;
 use super::handshake_probe::StartupWatch;
 use super::pool::{InFlight, Pool};
+use super::retry::{Alternatives, Outcome, Replay, Retries, Step};
 use super::stream::is_refusal;
 use super::{Group, ServerGroup, Stream, Tried, Upstreams, update_health};
 use crate::config::{StreamOptions, UpstreamUrl};
@@ -204,7 +204,7 @@ impl Upstreams {
         let hash = upstream.hash_of(&HeaderMap::new(), client.connection.remote.ip());
         let affinity = Affinity { hash, sticky_server: None };
         let mut tried = Tried::default();
-        let mut failover = Failover::new(upstream.retries, self.settings.response);
+        let mut retries = Retries::new(upstream.retries, self.settings.response);
         let mut last_error = ForwardError::NoServer;
         loop {
             if group.needs_first_check(upstream, &tried) {
@@ -256,16 +256,19 @@ impl Upstreams {
             };
             server.update();
             tried.add(server, pool, &last_error);
-            let falls_back = server.has_untried(&tried.pools)
-                && matches!(last_error, ForwardError::Unreachable(_));
+            let outcome = Outcome::from_connect_error(&last_error);
+            let has_sibling = server.has_untried(&tried.pools);
+            let falls_back = has_sibling && outcome == Outcome::Unreachable;
             if !(falls_back && (pool.endpoint().is_standby() || pool.endpoint().is_gone())) {
                 pool.log_stream_failure(&last_error);
                 if !is_full {
                     update_health(upstream, pool, &last_error, addresses > 1);
                 }
             }
-            // `retries = 0` excludes other servers, but not a name's other addresses.
-            if !(failover.admits_unprocessed() || (falls_back && upstream.retries == 0)) {
+            let others = Alternatives { has_any: true, has_sibling, ..Alternatives::default() };
+            let replay = Replay::IfUnprocessed;
+            if retries.decide(outcome, replay, others, &group.budget, Instant::now()) == Step::Stop
+            {
                 return Err(last_error);
             }
             tried.preferred = falls_back.then_some(index);
