@@ -11,7 +11,7 @@ mod world;
 
 use std::sync::Mutex;
 use std::time::Instant;
-use std::{env, fs, io, thread};
+use std::{env, io, thread};
 
 use hsm_e2e::tool;
 use regex::Regex;
@@ -105,7 +105,7 @@ fn run(world: &World, lane: &Lane, cell: &Cell, proxy: Proxy, rounds: usize) -> 
             passed += 1;
             Ok(())
         });
-        log = fs::read_to_string(front.path("log")).unwrap();
+        log = front.log();
     }
     let seconds = started_at.elapsed().as_secs();
     let summary = format!("{proxy:?} {cell}: {passed} of {rounds} rounds, {seconds} s");

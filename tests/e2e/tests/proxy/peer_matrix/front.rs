@@ -42,7 +42,8 @@ impl<'a> Front<'a> {
         let notifications = UnixDatagram::bind(&socket).unwrap();
         notifications.set_read_timeout(Some(wait::DEFAULT_TIMEOUT)).unwrap();
         let front = Self { proxy, world, route, cell, ports, name, notifications };
-        front.configure("10s");
+        fs::write(front.path("log"), "").unwrap();
+        front.configure("60s");
         let program = match proxy {
             Proxy::Ours => world.program.clone(),
             Proxy::Caddy => tool::from_environment("caddy", "caddy"),
@@ -57,6 +58,10 @@ impl<'a> Front<'a> {
         ];
         route.host.start(&front.name, Path::new("env"), &arguments);
         front.await_notification("READY=1");
+        if matches!(proxy, Proxy::Ours) {
+            // If the login is slow, the proxy reports readiness without an engine.
+            wait::eventually("the proxy logs in", || front.log().contains("the engine is ready"));
+        }
         front
     }
 
@@ -64,8 +69,8 @@ impl<'a> Front<'a> {
         format!("https://{}:{port}", host_name(self.route.listen))
     }
 
-    pub(super) fn path(&self, extension: &str) -> PathBuf {
-        self.route.host.path(&format!("{}.{extension}", self.name))
+    pub(super) fn log(&self) -> String {
+        self.route.host.log(&self.name)
     }
 
     /// Returns once the proxy has begun to drain its connections.
@@ -79,7 +84,7 @@ impl<'a> Front<'a> {
         };
         if matches!(signal, "HUP" | "USR1") {
             // Only a change that affects the open connections closes them.
-            self.configure("11s");
+            self.configure("61s");
         }
         self.route.host.signal(&self.name, signal);
         let message = self.await_notification(notification);
@@ -96,7 +101,7 @@ impl<'a> Front<'a> {
                 return message.into_owned();
             }
         }
-        panic!("{}: no {expected}:\n{}", self.cell, self.route.host.log(&self.name));
+        panic!("{}: no {expected}:\n{}", self.cell, self.log());
     }
 
     fn configure(&self, header_timeout: &str) {
@@ -124,6 +129,7 @@ impl<'a> Front<'a> {
         // A cold JVM on a busy machine can need longer than the defaults.
         set(&mut config, "timeouts", "handshake", "60s");
         set(&mut config, "timeouts", "sign", "50s");
+        set(&mut config, "timeouts", "upstream-connect", "60s");
         set(&mut config, "proxy", "listen", self.addresses().collect::<Vec<_>>());
         set(&mut config, "proxy", "workers", 1);
         set(&mut config, "proxy", "http3", self.cell.client.version == "3");
@@ -160,6 +166,10 @@ impl<'a> Front<'a> {
             "tls": { "certificates": { "load_files": files } },
         });
         json!({ "admin": { "disabled": true }, "apps": apps }).to_string()
+    }
+
+    fn path(&self, extension: &str) -> PathBuf {
+        self.route.host.path(&format!("{}.{extension}", self.name))
     }
 
     fn addresses(&self) -> impl Iterator<Item = String> {

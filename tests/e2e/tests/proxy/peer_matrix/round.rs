@@ -145,11 +145,13 @@ impl Request {
         let timeout = self.deadline.saturating_duration_since(Instant::now());
         let reply = self.reply.recv_timeout(timeout).map_err(|_| self.error("hangs"))?;
         let (version, rest) = reply.split_once(' ').unwrap_or_default();
-        let expected_version = self.version.as_deref().unwrap_or(version);
-        if version == expected_version && rest == self.expected {
-            return Ok(());
+        if rest != self.expected {
+            Err(self.error(&format!("got \"{reply}\", not \"{}\"", self.expected)))
+        } else if self.version.as_ref().is_some_and(|expected| expected != version) {
+            Err(self.error(&format!("used HTTP/{version}")))
+        } else {
+            Ok(())
         }
-        Err(self.error(&format!("got \"{reply}\", not \"{expected_version} {}\"", self.expected)))
     }
 
     fn error(&self, problem: &str) -> io::Error {

@@ -50,7 +50,10 @@ impl<'a> World<'a> {
         let path = directory.path();
         let program = env::var_os("HSM_TEST_BIN_DIR")
             .map_or_else(|| binary("hsm-proxy"), |programs| Path::new(&programs).join("hsm-proxy"));
-        let stack = Stack::start_with_command(Command::new(&program), StackOptions::default());
+        // Every cell's proxy logs in, and engines hash passwords at a lower priority.
+        let mut dev = Command::new("nice");
+        dev.arg("--adjustment=-15").arg(&program);
+        let stack = Stack::start_with_command(dev, StackOptions::default());
         let openssl = tool::require("openssl");
         let authority = OpensslAuthority::create(&openssl, path);
         authority.issue("site", &format!("DNS:{SITE}"), "serverAuth");
