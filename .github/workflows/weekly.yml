@@ -62,6 +62,25 @@ jobs:
       - uses: ./.github/actions/tools
       - run: cargo xtask soak --for 1h
 
+  peers:
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1.95-bookworm
+      # The test creates namespaces and TUN devices.
+      options: --init --privileged --shm-size 2g
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/tools
+      - name: Install Python 3.12, without which the test would be skipped
+        run: |
+          micromamba create -qy -p /opt/python --override-channels -c conda-forge python=3.12
+          ln -s /opt/python/bin/python3.12 /usr/local/bin
+      - run: cargo build --release --locked --bin hsm --bin hsm-engine --bin hsm-proxy
+      - run: |
+          export HSM_TEST_BIN_DIR="$PWD/target/release"
+          cargo xtask test --manual --no-capture no_cell_fails
+
   calibration:
     runs-on: ubuntu-24.04
     container: rust:1.95-bookworm
