@@ -41,6 +41,8 @@ pub fn run(cli: &Cli) -> ExitCode {
 
 #[derive(Debug, thiserror::Error)]
 enum Error {
+    #[error("there is no engine {requested}: the engines are {}", .running.join(", "))]
+    NoEngine { requested: u16, running: Vec<String> },
     #[error(transparent)]
     Target(#[from] TargetError),
     #[error(transparent)]
@@ -75,7 +77,16 @@ fn drill(state_dir: &Path, args: &DrillArgs) -> Result<bool, Error> {
     let replica = Replica::new(state_dir, args.engine());
     // Checked first, because a wrong state directory is the most frequent mistake, and would
     // otherwise be reported as a missing CA file.
-    replica.process().map_err(DrillError::from)?;
+    replica.process().map_err(|error| {
+        let sockets = keycore_client::sockets_in(&state_dir.join("run")).unwrap_or_default();
+        let numbers = (0..u16::MAX).take(sockets.len());
+        let running = numbers.filter(|&number| Replica::new(state_dir, number).process().is_ok());
+        let running: Vec<_> = running.map(|number| number.to_string()).collect();
+        if running.is_empty() || usize::from(args.engine()) < sockets.len() {
+            return Error::Drill(error.into());
+        }
+        Error::NoEngine { requested: args.engine(), running }
+    })?;
     let drill = args.to_drill(replica, &state_dir.join("ca.pem"), &[])?;
     let json = args.load.json.as_deref();
     let rounds = args.run(&drill, None, |round| print_text(json, &format!("{round}\n")));

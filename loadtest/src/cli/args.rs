@@ -57,15 +57,15 @@ pub(super) enum Command {
 #[derive(Debug, Args)]
 pub(super) struct HandshakesArgs {
     /// The server: host:port.
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", help_heading = "Server")]
     pub(super) connect: String,
     /// Additional server address; may be repeated. Handshakes use the addresses in round-robin
     /// order. A handshake that gets no response within a second, or loses its connection, tries the
     /// next address.
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", help_heading = "Server")]
     pub(super) fallback: Vec<String>,
     /// PEM file of the certificates to trust.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Server")]
     pub(super) ca: PathBuf,
     /// Number of failed handshakes that are accepted without exit code 1.
     #[arg(long, value_name = "N", default_value_t = 0)]
@@ -81,52 +81,76 @@ pub(super) struct HandshakesArgs {
 #[non_exhaustive]
 pub struct DrillArgs {
     /// Kill engine N with SIGKILL. The first engine is 0.
-    #[arg(long, value_name = "N", group = "disturbance")]
+    #[arg(long, value_name = "N", group = "disturbance", help_heading = "Fault")]
     pub kill: Option<u16>,
     /// Freeze engine N with SIGSTOP, then resume it.
-    #[arg(long, visible_alias = "stop", value_name = "N", group = "disturbance")]
+    #[arg(
+        long,
+        visible_alias = "stop",
+        value_name = "N",
+        group = "disturbance",
+        help_heading = "Fault"
+    )]
     freeze: Option<u16>,
     /// When to kill or freeze the engine: a time after the start of the load (3s), or a percentage
     /// of the load (50%) [default: 50%]
-    #[arg(long, value_name = "TIME|PERCENT", value_parser = FaultTime::parse)]
+    #[arg(
+        long,
+        value_name = "TIME|PERCENT",
+        value_parser = FaultTime::parse,
+        help_heading = "Fault"
+    )]
     at: Option<FaultTime>,
     /// How long the engine stays frozen. It continues earlier if the load ends earlier.
-    #[arg(long = "for", value_name = "TIME", default_value = "5s", value_parser = parse_duration)]
+    #[arg(
+        long = "for",
+        value_name = "TIME",
+        default_value = "5s",
+        value_parser = parse_duration,
+        help_heading = "Fault"
+    )]
     pub frozen: Duration,
     /// Duration of the load before and after the failure.
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, help_heading = "Load")]
     pub around: Option<Duration>,
     /// Number of rounds.
     #[arg(
         long,
         value_name = "N",
         default_value_t = 1,
-        value_parser = clap::value_parser!(u32).range(1..)
+        value_parser = clap::value_parser!(u32).range(1..),
+        help_heading = "Fault"
     )]
     pub rounds: u32,
     /// Pause between two rounds.
-    #[arg(long, value_name = "TIME", default_value = "500ms", value_parser = parse_duration)]
+    #[arg(
+        long,
+        value_name = "TIME",
+        default_value = "500ms",
+        value_parser = parse_duration,
+        help_heading = "Fault"
+    )]
     pub pause: Duration,
     /// Maximum allowed handshake latency [default: 250ms more than the worst before the fault, or
     /// twice that latency]
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, help_heading = "Limits")]
     pub max_latency: Option<Duration>,
     /// Run a baseline round first. The latency limit becomes ten times its p99, if that exceeds
     /// --max-latency.
-    #[arg(long)]
+    #[arg(long, help_heading = "Limits")]
     baseline: bool,
     /// Maximum time for a killed engine to serve again [default: 2s, plus 20 times the worst latency
     /// before the kill]
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, help_heading = "Limits")]
     pub max_restart: Option<Duration>,
     /// Do not ask for confirmation. Only `hsm-proxy drill` asks.
     #[arg(long)]
     pub yes: bool,
     /// The server: host:port [default: 127.0.0.1:8443]
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", help_heading = "Server")]
     pub connect: Option<String>,
     /// PEM file of the certificates to trust [default: ca.pem in the state directory]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Server")]
     pub ca: Option<PathBuf>,
     /// The options of the load.
     #[command(flatten)]
@@ -220,60 +244,89 @@ impl DrillArgs {
 #[non_exhaustive]
 pub struct LoadArgs {
     /// The server name to request. The certificate must be valid for it [default: localhost]
-    #[arg(long, visible_alias = "site", value_name = "NAME")]
+    #[arg(long, visible_alias = "site", value_name = "NAME", help_heading = "Server")]
     pub server_name: Option<String>,
     /// Request names with these numbers in turn: each replaces {} in --server-name. No name is
     /// repeated before all were requested.
-    #[arg(long, value_name = "FROM..TO", conflicts_with = "resume")]
+    #[arg(long, value_name = "FROM..TO", conflicts_with = "resume", help_heading = "Server")]
     numbers: Option<Numbers>,
     /// Skip this many of the numbered names, because an earlier run has requested them.
-    #[arg(long, value_name = "N", default_value_t = 0, requires = "numbers")]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 0,
+        requires = "numbers",
+        help_heading = "Server"
+    )]
     skip: u64,
     /// How long to start new handshakes [default: 10s]
-    #[arg(long, value_name = "TIME", value_parser = parse_duration, conflicts_with = "count")]
+    #[arg(
+        long,
+        value_name = "TIME",
+        value_parser = parse_duration,
+        conflicts_with = "count",
+        help_heading = "Load"
+    )]
     pub duration: Option<Duration>,
     /// Number of handshakes, instead of --duration.
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u64).range(1..),
+        help_heading = "Load"
+    )]
     count: Option<u64>,
     /// Maximum number of concurrent handshakes [default: 64]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=20_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u16).range(1..=20_000),
+        help_heading = "Load"
+    )]
     pub concurrency: Option<u16>,
     /// Start this many handshakes per second, however slow the server is. Latencies then count from
     /// the time at which a handshake was due.
-    #[arg(long, value_name = "PER_SECOND", value_parser = parse_rate)]
+    #[arg(long, value_name = "PER_SECOND", value_parser = parse_rate, help_heading = "Load")]
     pub rate: Option<f64>,
     /// Number of threads of the client.
     #[arg(
         long,
         value_name = "N",
         default_value_t = 1,
-        value_parser = clap::value_parser!(u16).range(1..=1024)
+        value_parser = clap::value_parser!(u16).range(1..=1024),
+        help_heading = "Load"
     )]
     threads: u16,
     /// Time limit for a handshake.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
+    #[arg(
+        long,
+        value_name = "TIME",
+        default_value = "10s",
+        value_parser = parse_duration,
+        help_heading = "Load"
+    )]
     timeout: Duration,
     /// Offer only this version of TLS.
-    #[arg(long, value_name = "VERSION")]
+    #[arg(long, value_name = "VERSION", help_heading = "TLS")]
     tls: Option<TlsVersion>,
     /// Offer only this key exchange group.
-    #[arg(long, value_name = "GROUP")]
+    #[arg(long, value_name = "GROUP", help_heading = "TLS")]
     key_exchange: Option<KeyExchange>,
     /// Offer only X25519, or the hybrid of --key-exchange, with an X25519 key share that costs the
     /// client nothing and the server as much as usual. With X25519 alone, anyone who sees the
     /// traffic can decrypt it.
-    #[arg(long)]
+    #[arg(long, help_heading = "TLS")]
     insecure_key_share: bool,
     /// Resume sessions: each client makes one full handshake, and then resumes with the ticket of
     /// the previous one.
-    #[arg(long)]
+    #[arg(long, help_heading = "TLS")]
     resume: bool,
-    /// Also request / on each connection.
-    #[arg(long)]
+    /// Also request / on each connection. Any status but 2xx and 3xx counts as a failure.
+    #[arg(long, help_heading = "Load")]
     request: bool,
     /// Verify the signature of only one in N handshakes. Verification is a quarter of a handshake's
     /// cost for the client. This helps if the client has no more CPU time than the server.
-    #[arg(long, value_name = "N", default_value = "1")]
+    #[arg(long, value_name = "N", default_value = "1", help_heading = "TLS")]
     verify_one_in: NonZeroU32,
     /// Write the report as JSON, to this file or to standard output (-).
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]

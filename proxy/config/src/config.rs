@@ -151,6 +151,9 @@ pub struct Config {
     pub limits: Limits,
     /// The access log.
     pub log: LogSettings,
+    /// Whether a table has `access-log = "on"`, although there is no `log.access`.
+    #[serde(skip)]
+    pub lacks_shared_log: bool,
     /// Export of request traces to a collector.
     pub traces: TraceSettings,
     /// Defaults for every site, already applied by [`Config::parse`].
@@ -240,6 +243,8 @@ impl Config {
             site.is_default =
                 config.tls.default_site.as_ref().is_some_and(|host| site.host.contains(host));
         }
+        config.lacks_shared_log =
+            config.log.access.is_none() && sources.iter().any(|it| log::is_turned_on(&it.text));
         stream::append_to_sites(&mut config);
         site::assign_names(&mut config.sites);
         plain::remove_default_listener(&mut config, &sources[0].text);

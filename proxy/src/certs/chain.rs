@@ -37,7 +37,7 @@ pub struct Chain {
 #[non_exhaustive]
 pub enum ChainError {
     /// The file can't be read.
-    #[error("{}: {source}", .path.display())]
+    #[error("{}: {source}{}", .path.display(), keyword_hint(.path))]
     Unreadable {
         /// The file.
         path: PathBuf,
@@ -257,6 +257,17 @@ fn parse_pem(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, Ch
             Ok(_) => Ok(certificates),
         },
         certificates => certificates.map_err(to_error),
+    }
+}
+
+/// Returns advice if a `cert` that can't be read looks like a keyword of another program.
+fn keyword_hint(path: &Path) -> &'static str {
+    match path.to_str().unwrap_or_default() {
+        "internal" | "own-ca" | "self-signed" | "selfsigned" | "local" | "auto" | "letsencrypt" => {
+            "; `cert` is a file, \"acme\" or \"cluster\". `hsm-proxy dev --config FILE` serves any \
+             site with a local certificate, and docs/certificates.md describes a private CA"
+        }
+        _ => "",
     }
 }
 

@@ -182,6 +182,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn guessed_keys_of_a_site_get_a_suggestion() {
+        for (line, expected) in [
+            ("timeout = '5s'", "did you mean `upstream-response`?"),
+            ("reverse_proxy = 'http://b'", "did you mean `to`?"),
+            ("[[site.route]]", "a table [[route]]"),
+        ] {
+            let error = Config::parse(&format!("[[site]]\nhost = 'a'\n{line}")).unwrap_err();
+            assert!(error.message().contains(expected), "{error}");
+        }
+    }
+
+    #[test]
     fn a_repeated_table_and_a_caddyfile_get_advice() {
         let error = |text| Config::parse(text).unwrap_err().to_string();
         assert!(error("[acme]\n[acme]\n").contains("merge this one into the first"));

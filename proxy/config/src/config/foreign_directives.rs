@@ -14,6 +14,7 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
         "cert",
     ),
     (&["proxypass", "backend", "target", "upstream", "defaultbackend", "service", "url"], "to"),
+    (&["reverseproxy", "proxyto", "forwardto"], "to"),
     (&["bind", "address", "port", "entrypoints"], "listen"),
     (&["realipheader", "forwardedforheader"], "forwarded-header"),
     (&["realiprecursive"], "forwarded-address"),
@@ -36,7 +37,7 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
     (&["workerconnections", "maxconn"], "connections"),
     (&["keepalivetimeout", "idletimeout"], "idle"),
     (&["proxyconnecttimeout", "dialtimeout"], "upstream-connect"),
-    (&["proxyreadtimeout", "responseheadertimeout"], "upstream-response"),
+    (&["timeout", "readtimeout", "proxyreadtimeout", "responseheadertimeout"], "upstream-response"),
     (&["regex", "regexp", "pathregexp"], "pattern"),
     (&["limitexcept", "method"], "methods"),
     (&["limitreq", "limitreqzone", "ratelimit"], "rate-limits"),
@@ -71,6 +72,9 @@ pub(super) fn advice(unknown: &str, known: &[&str]) -> Option<String> {
     .contains(&&*word);
     if is_private_key && known.contains(&"cert") {
         return Some(PRIVATE_KEY_HINT.to_owned());
+    }
+    if ["route", "routes"].contains(&&*word) && known.contains(&"route-order") {
+        return Some("each route is a table [[route]], whose key `site` names the host".to_owned());
     }
     if ["level", "loglevel"].contains(&&*word) && known.contains(&"access") {
         return Some("set the log level with the environment variable RUST_LOG".to_owned());

@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::de::Error;
 use serde::de::value::StringDeserializer;
 use serde::{Deserialize, Deserializer};
+use toml::de::{DeTable, DeValue};
 
 use super::from_str::deserialize_from_str;
 use super::violation::Violation;
@@ -121,6 +122,18 @@ impl<'de> Deserialize<'de> for LogTarget {
         }
         access(StringDeserializer::new(text)).map(|path| path.map_or(Self::Off, Self::Own))
     }
+}
+
+/// Whether a source has `access-log = "on"`, which a parsed site can't tell from the default.
+pub(super) fn is_turned_on(text: &str) -> bool {
+    fn is_on(value: &DeValue<'_>) -> bool {
+        let setting = value.get("access-log").and_then(|it| it.get_ref().as_str());
+        setting.is_some_and(|it| it.eq_ignore_ascii_case("on"))
+            || value.as_array().is_some_and(|tables| tables.iter().any(|it| is_on(it.get_ref())))
+    }
+    text.contains("access-log")
+        && DeTable::parse(text)
+            .is_ok_and(|file| file.get_ref().values().any(|it| is_on(it.get_ref())))
 }
 
 /// Checks that the extra fields can be written.

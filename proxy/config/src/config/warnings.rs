@@ -2,6 +2,9 @@
 
 use super::{Config, Destination, Scheme, SiteSettings, access, dropped_headers, route, stream};
 
+const NO_SHARED_LOG: &str = "access-log = \"on\" logs nothing, because [log] has no `access`: set \
+                             either key to a file or to \"stdout\"";
+
 /// Returns the warnings for all sites and routes, without duplicates.
 pub(super) fn warnings(config: &Config) -> Vec<String> {
     let mut warnings = Vec::new();
@@ -22,6 +25,7 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
     }
     warnings.extend(exempt_load_balancer(config));
     warnings.extend(config.log.warnings());
+    warnings.extend(config.lacks_shared_log.then(|| NO_SHARED_LOG.to_owned()));
     warnings.extend(access::ineffective_defaults(config));
     warnings.extend(stream::postgres::warnings(config));
     warnings.extend(super::upstream::warnings(config));
@@ -75,6 +79,9 @@ mod tests {
             ("add-request-headers = ['X-A: $upstream_addr']".to_owned(), "$upstream_addr is not"),
             ("add-headers = ['X-A: {remote_host}']".to_owned(), "{remote_host} is not"),
             ("add-headers = ['X-A: \"DENY\" always']".to_owned(), "`always`"),
+            ("access-log = 'on'".to_owned(), "logs nothing"),
+            ("[site-defaults]\naccess-log = 'on'".to_owned(), "logs nothing"),
+            (route("path = '/a'\naccess-log = 'on'"), "logs nothing"),
             ("hsts = 'max-age=1;\u{a0}preload'".to_owned(), "U+00A0"),
             (route("path = '/a'\nadd-headers = ['X-A: a\u{a0}b']"), "U+00A0"),
             (route("pattern = '(a)'\nrewrite = '/$1'"), "use `rewrite-uri`"),

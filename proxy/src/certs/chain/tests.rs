@@ -142,3 +142,11 @@ fn long_name_lists_are_abbreviated() {
         ("n0.example".to_owned(), "none".to_owned())
     );
 }
+
+#[test]
+fn a_keyword_for_a_local_certificate_gets_advice() {
+    for (name, has_advice) in [("internal", true), ("own-ca", true), ("internal.pem", false)] {
+        let error = Chain::load(name.as_ref()).unwrap_err().to_string();
+        assert_eq!(error.contains("dev --config"), has_advice, "{error}");
+    }
+}
