@@ -10,6 +10,8 @@ pub(crate) mod drill;
 pub(crate) mod explain;
 mod renew;
 mod service;
+mod target;
+mod tips;
 
 /// The configuration file of the systemd unit, which `hsm setup` writes.
 const DEFAULT_CONFIG: &str = "/etc/hsm-proxy/hsm-proxy.toml";

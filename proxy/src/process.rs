@@ -17,6 +17,9 @@ use rustix::thread::{
     set_thread_groups, set_thread_uid,
 };
 
+/// The open files that the proxy needs besides its connections.
+pub(crate) const RESERVED_FILES: u16 = 256;
+
 /// An error switching to another user.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SwitchUserError {
@@ -82,11 +85,10 @@ pub(crate) fn lock_down() {
 /// `select(2)`. Warns if the result is too low for `connections` clients, each of which may need an
 /// upstream connection.
 pub(crate) fn raise_file_limit(connections: usize) {
-    const RESERVED_FILES: u64 = 256;
     let wanted = u64::try_from(connections)
         .unwrap_or(u64::MAX)
         .saturating_mul(2)
-        .saturating_add(RESERVED_FILES);
+        .saturating_add(RESERVED_FILES.into());
     let limit = keycore_files::raise_open_files(u64::MAX);
     if limit < wanted {
         tracing::warn!(

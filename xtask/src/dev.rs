@@ -18,6 +18,9 @@ use crate::tools;
 /// The options of `hsm-proxy dev`, which defines their defaults.
 #[derive(Args)]
 pub(crate) struct Dev {
+    /// Serve the sites of this configuration file, with local engines, listeners and certificates.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["to", "machines"])]
+    config: Option<String>,
     /// Forward requests to this server, like http://127.0.0.1:3000, instead of serving a built-in
     /// page.
     #[arg(long, value_name = "URL")]
@@ -80,13 +83,14 @@ impl Dev {
 
     /// The options for `hsm-proxy dev`, except the state directory.
     fn options(&self) -> Vec<String> {
+        let config = self.config.as_ref().map(|file| format!("--config={file}"));
         let to = self.to.as_ref().map(|url| format!("--to={url}"));
         let listen = self.listen.as_ref().map(|address| format!("--listen={address}"));
         let replicas = self.replicas.map(|count| format!("--replicas={count}"));
         // The upstream may be hsm-kms, some of whose clients need `Content-Length` in this exact
         // case.
         let case = (self.kms && to.is_some()).then(|| "--keep-header-case".to_owned());
-        [to, listen, replicas, case].into_iter().flatten().collect()
+        [config, to, listen, replicas, case].into_iter().flatten().collect()
     }
 
     /// Returns the directory of the main programs and those of `others`. Builds them, unless

@@ -73,8 +73,8 @@ pub(super) fn run(command: Command) -> Result<ExitCode, Box<dyn Error>> {
             (AccountCommand::Revoke { certificate, reason: reason.map(|it| it as u8) }, service)
         }
     };
-    let file = service.enter()?;
-    let config = Config::load(file)?;
+    let file = service.enter()?.acme_file()?;
+    let config = Config::load(&file)?;
     let config = Store::combine(&config).unwrap_or(Ok(config))?;
     if !config.acme.terms_agreed {
         let file = file.display();

@@ -34,7 +34,7 @@ struct Listing {
 
 /// Prints the listing. An error is a usage error.
 pub(super) fn run(service: &Service) -> Result<ExitCode, Box<dyn Error>> {
-    let config = Config::load(service.enter()?)?;
+    let config = service.enter()?.load()?;
     let config = Store::combine(&config).unwrap_or(Ok(config))?;
     let keys = EngineKeys::from_settings(&config.hsm, config.timeouts.sign)?;
     let ordered = SharedResources::new(Arc::new(keys.share()))?.acme_certificates(&config);

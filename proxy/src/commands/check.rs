@@ -162,6 +162,12 @@ pub(crate) fn check_with_notes(
     (Report { sites, warnings }, account.notes)
 }
 
+/// Removes the warning about files that only root may read, for a proxy that runs as this user.
+pub(crate) fn accept_own_user(report: &mut Report, config: &Config, file: &Path) {
+    let about_root = Vec::from_iter(environment::root_only_files(config, file));
+    report.warnings.retain(|warning| !about_root.contains(warning));
+}
+
 /// Checks that the running proxy could apply all of the configuration. Contacts nobody.
 pub(crate) fn check_reload(config: &Config, keys: &EngineKeys) -> Report {
     let mut errors = start::load_errors(config, keys);

@@ -9,10 +9,11 @@ use std::sync::Arc;
 use clap::{Parser, Subcommand};
 use time::OffsetDateTime;
 
-use crate::commands::dev::{self, DevOptions};
+use crate::commands::dev::{self, DevError, DevOptions};
 use crate::commands::service::Service;
+use crate::commands::target::{Target, TargetError};
 use crate::commands::{
-    DEFAULT_CONFIG, acme, admin_client, certificates, check, drill, explain, renew,
+    DEFAULT_CONFIG, acme, admin_client, certificates, check, drill, explain, renew, tips,
 };
 use crate::config::{Config, UpstreamUrl};
 use crate::import::{self, ImportError};
@@ -42,9 +43,11 @@ enum Command {
     /// directory.
     ///
     /// The first run creates them and later runs reuse them. Everything stops when this process
-    /// exits.
-    #[command(after_help = "Example:
-  hsm-proxy dev --to http://127.0.0.1:3000")]
+    /// exits. While it runs, check, explain, ready, reload and drill work in the same directory.
+    /// See docs/dev.md.
+    #[command(after_help = "Examples:
+  hsm-proxy dev --to http://127.0.0.1:3000
+  hsm-proxy dev --config hsm-proxy.toml")]
     Dev(Dev),
     /// Serve until SIGTERM or SIGINT.
     ///
@@ -108,6 +111,9 @@ enum Command {
     /// command is killed with SIGKILL. Requires permission to signal the engine: run it as root or
     /// as the engine's user. Exits with 64 on a usage error, and with 1 if clients were affected or
     /// the drill could not run.
+    #[command(after_help = "Examples:
+  hsm-proxy drill --freeze 0 --for 10s
+  hsm-proxy drill --state-dir .hsm-dev --kill 0 --request --yes")]
     Drill(Box<drill::Options>),
     #[command(flatten)]
     Manual(keycore_service::manual::Manual),
@@ -139,15 +145,14 @@ struct Check {
 
 impl Check {
     fn run(&self) -> ExitCode {
-        let file = match self.service.enter() {
-            Ok(file) => file,
-            Err(error) => return fail(&error, EX_USAGE),
-        };
         if !self.syntax_only {
-            return run_check(file, self.for_reload);
+            return match self.service.enter() {
+                Ok(target) => run_check(target, self.for_reload),
+                Err(error) => fail(&error, EX_USAGE),
+            };
         }
-        let config = match Config::load(file) {
-            Ok(config) => config,
+        let config = match self.service.enter_offline().and_then(|mut target| target.read()) {
+            Ok((config, _)) => config,
             Err(error) => return fail(&error, EX_USAGE),
         };
         let report = check::Report { sites: Vec::new(), warnings: config.warnings() };
@@ -159,6 +164,10 @@ impl Check {
 
 #[derive(Debug, clap::Args)]
 struct Dev {
+    /// Serve the sites of this file, and reload it when it changes. Its engines, listeners,
+    /// certificates and log files are replaced with local ones; its upstreams are not.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["to", "keep_header_case"])]
+    config: Option<PathBuf>,
     /// Upstream, as http://host:port. By default, the proxy serves a page that shows which engine
     /// signed the handshake.
     #[arg(long, value_name = "URL")]
@@ -167,7 +176,7 @@ struct Dev {
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8443", value_parser = address)]
     listen: SocketAddr,
     /// State directory. Nothing is written outside it.
-    #[arg(long, value_name = "DIRECTORY", default_value = ".hsm-dev")]
+    #[arg(long, value_name = "DIRECTORY", default_value = dev::DEFAULT_STATE_DIR)]
     state_dir: PathBuf,
     /// How many engines to run.
     #[arg(
@@ -200,13 +209,15 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
     let arguments: Arguments = match keycore_service::manual::try_parse_with_version(version) {
         Ok(arguments) => arguments,
         Err(error) => {
+            let error = tips::with_tip(error);
             // There is nowhere to report a failed write.
             let _ = error.print();
             return if error.use_stderr() { ExitCode::from(EX_USAGE) } else { ExitCode::SUCCESS };
         }
     };
     start_logging(match arguments.command {
-        Command::Check(_) | Command::Dev(_) | Command::Drill(_) | Command::Renew(_) => "warn",
+        Command::Dev(_) => dev::LOG_FILTER,
+        Command::Check(_) | Command::Drill(_) | Command::Renew(_) => "warn",
         Command::Acme(_)
         | Command::Ready(_)
         | Command::Explain(_)
@@ -245,9 +256,13 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
             let _ = write!(std::io::stdout(), "{}", Config::json_schema());
             ExitCode::SUCCESS
         }
-        Command::Dev(Dev { to, listen, state_dir, replicas, keep_header_case }) => {
-            match dev::run(&DevOptions { to, listen, state_dir, replicas, keep_header_case }) {
+        Command::Dev(Dev { config, to, listen, state_dir, replicas, keep_header_case }) => {
+            let options = DevOptions { config, to, listen, state_dir, replicas, keep_header_case };
+            match dev::run(&options) {
                 Ok(()) => ExitCode::SUCCESS,
+                Err(error @ (DevError::Config(_) | DevError::NotAFile(_))) => {
+                    fail(&error, EX_USAGE)
+                }
                 Err(error) => fail(&error, 1),
             }
         }
@@ -293,7 +308,7 @@ fn log_filter(requested: &str) -> String {
 fn run(file: &Path, control_id: Option<String>) -> ExitCode {
     crate::process::lock_down();
     let watched = WatchedConfig::new(file.to_owned());
-    let (config, keys) = match load(file) {
+    let (config, keys) = match with_keys(Config::load(file).map_err(TargetError::Config)) {
         Ok(loaded) => loaded,
         Err(code) => return code,
     };
@@ -316,16 +331,19 @@ fn run(file: &Path, control_id: Option<String>) -> ExitCode {
     }
 }
 
-fn run_check(file: &Path, for_reload: bool) -> ExitCode {
-    let (config, keys) = match load(file) {
+fn run_check(mut target: Target, for_reload: bool) -> ExitCode {
+    let (config, keys) = match with_keys(target.load()) {
         Ok(loaded) => loaded,
         Err(code) => return code,
     };
-    let (report, notes) = if for_reload {
+    let (mut report, notes) = if for_reload {
         (check::check_reload(&config, &keys), Vec::new())
     } else {
-        check::check_with_notes(&config, file, &keys, OffsetDateTime::now_utc())
+        check::check_with_notes(&config, &target.file(), &keys, OffsetDateTime::now_utc())
     };
+    if let Target::Dev(instance) = &target {
+        check::accept_own_user(&mut report, &config, &instance.file());
+    }
     let notes: String = notes.iter().flat_map(|note| ["note    ", note, "\n"]).collect();
     // If the write fails, the exit code still gives the result.
     let _ = write!(std::io::stdout(), "{report}{notes}");
@@ -333,7 +351,7 @@ fn run_check(file: &Path, for_reload: bool) -> ExitCode {
 }
 
 fn run_drill(options: &drill::Options) -> ExitCode {
-    let config = match Config::load(&options.config) {
+    let config = match options.selection.target().and_then(|mut target| target.load()) {
         Ok(config) => config,
         Err(error) => return fail(&error, EX_USAGE),
     };
@@ -366,7 +384,7 @@ fn run_drill(options: &drill::Options) -> ExitCode {
 }
 
 fn run_reload(service: &Service) -> ExitCode {
-    match service.enter().map(request_reload) {
+    match service.enter().map(|target| request_reload(&target.reload_name())) {
         Ok(Ok(())) => {
             // If the write fails, the exit code still gives the result.
             let _ = writeln!(std::io::stdout(), "the proxy uses the configuration");
@@ -378,9 +396,9 @@ fn run_reload(service: &Service) -> ExitCode {
 }
 
 fn run_ready(service: &Service) -> Result<ExitCode, Box<dyn std::error::Error>> {
-    let file = service.enter()?;
-    let admin = Config::load(file)?.proxy.admin_listen.ok_or_else(|| {
-        format!("set proxy.admin-listen in {}, and restart the proxy", file.display())
+    let mut target = service.enter()?;
+    let admin = target.read()?.0.proxy.admin_listen.ok_or_else(|| {
+        format!("set proxy.admin-listen in {}, and restart the proxy", target.file().display())
     })?;
     admin_client::get(admin, "/readyz")
         .map_err(|error| format!("the proxy at {admin} is not ready: {error}"))?;
@@ -389,8 +407,8 @@ fn run_ready(service: &Service) -> Result<ExitCode, Box<dyn std::error::Error>> 
     Ok(ExitCode::SUCCESS)
 }
 
-fn load(file: &Path) -> Result<(Config, EngineKeys), ExitCode> {
-    let config = Config::load(file).map_err(|error| fail(&error, EX_USAGE))?;
+fn with_keys(loaded: Result<Config, TargetError>) -> Result<(Config, EngineKeys), ExitCode> {
+    let config = loaded.map_err(|error| fail(&error, EX_USAGE))?;
     let keys = EngineKeys::from_settings(&config.hsm, config.timeouts.sign);
     let keys = keys.map_err(|error| fail(&error, EX_USAGE))?;
     Ok((config, keys))
@@ -426,6 +444,24 @@ mod tests {
             "info,h2=debug,rustls=error,tokio_rustls=error,hyper=error,quinn_proto=error"
         );
         assert!(keycore_service::log::is_valid_filter(&log_filter("info")));
+    }
+
+    #[test]
+    fn common_guesses_get_a_tip() {
+        for (line, expected) in [
+            ("validate", "hsm-proxy check"),
+            ("version", "--version"),
+            ("start", "hsm-proxy run"),
+            ("status", "hsm-proxy ready"),
+            ("run -c a.toml", "--config FILE"),
+            ("check a.toml", "--config FILE"),
+            ("dev --port 9000", "--listen"),
+            ("dev http://127.0.0.1:3000", "--to URL"),
+        ] {
+            let words = ["hsm-proxy"].into_iter().chain(line.split(' '));
+            let text = tips::with_tip(Arguments::try_parse_from(words).unwrap_err()).to_string();
+            assert!(text.lines().any(|it| it.contains("tip:") && it.contains(expected)), "{text}");
+        }
     }
 
     #[test]

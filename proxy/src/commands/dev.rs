@@ -7,40 +7,41 @@
 mod banner;
 mod engines;
 mod error;
+mod instance;
+mod listeners;
+mod overrides;
 mod page;
 mod provision;
 mod state;
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
-use keycore_client::EngineAddress;
-
-use crate::config::{
-    Config, Destination, HostPattern, HsmSettings, ProxySettings, SiteSettings, Timeouts,
-    TlsSettings, UpstreamName, UpstreamSettings, UpstreamUrl,
-};
+use crate::config::{Config, UpstreamUrl};
 use crate::process::proxy::Proxy;
+use crate::process::reload::WatchedConfig;
 use crate::signing::engine_keys::EngineKeys;
 use engines::Engines;
 pub(crate) use error::DevError;
+pub(super) use instance::Instance;
+use instance::Loaded;
 use state::StateDir;
+pub(super) use state::is_running;
 
-/// How long open connections may delay exit after Ctrl-C.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The default of `--state-dir`.
+pub(super) const DEFAULT_STATE_DIR: &str = ".hsm-dev";
 
-/// Enough for any load from one machine, and within the usual limit of open files.
-const MAX_CONNECTIONS: usize = 2_000;
-
-/// Idle timeout for connections to the built-in page.
-const PAGE_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The default log filter: warnings, and also reloads and the return of an engine.
+pub(super) const LOG_FILTER: &str = "warn,keycore_client::pool::engine=info,\
+                                     hsm_proxy::process::reload=info,hsm_proxy::commands::dev=info";
 
 /// Options of `hsm-proxy dev`.
 #[derive(Debug, Clone)]
 pub(crate) struct DevOptions {
-    /// The upstream, or `None` to serve the built-in page.
+    /// The user's configuration, or `None` to serve only `localhost`.
+    pub(crate) config: Option<PathBuf>,
+    /// The upstream of `localhost`, or `None` to serve the built-in page.
     pub(crate) to: Option<UpstreamUrl>,
     /// The listen address. Port 0 selects a free port.
     pub(crate) listen: SocketAddr,
@@ -57,24 +58,38 @@ pub(crate) struct DevOptions {
 ///
 /// Returns a [`DevError`] if start-up or serving fails. The engines are stopped in any case.
 pub(crate) fn run(options: &DevOptions) -> Result<(), DevError> {
+    // A mistake is reported before a cluster is created.
+    if let Some(file) = &options.config {
+        if file.metadata().is_ok_and(|it| !it.is_file()) {
+            return Err(DevError::NotAFile(file.clone()));
+        }
+        Config::load(file)?;
+    }
     let state = StateDir::open(&options.state_dir)?;
-    check_bindable(options.listen)?;
+    if options.config.is_some() {
+        state.create_site_dirs()?;
+    }
+    let mut instance = Instance::create(state.clone(), options)?;
     let engines = Engines::start(&state, options.replicas)?;
-    let certificate = provision::provision(&state, &engines)?;
+    let certificate = provision::provision(&state, engines.sockets())?;
 
-    let config = configuration(options, &state, &engines)?;
+    let watched = WatchedConfig::new(instance.file());
+    let Loaded { config, replaced, .. } = instance.load()?;
+    instance.save()?;
+    let address = instance.address();
+    let watched = watched.with_loader(instance.reload_name(), reloader(instance, replaced.clone()));
     let keys =
         EngineKeys::from_settings(&config.hsm, config.timeouts.sign).map_err(DevError::proxy)?;
-    let mut builder = Proxy::builder(config, Arc::new(keys));
-    if options.to.is_none() {
+    let mut builder = Proxy::builder(config.clone(), Arc::new(keys)).config_file(watched);
+    if options.config.is_none() && options.to.is_none() {
         builder = builder.handler("localhost", page::handler(options.replicas, state.run_dir()));
     }
     let proxy = builder.bind().map_err(DevError::proxy)?;
 
-    let address = proxy.local_addresses().first().copied().unwrap_or(options.listen);
     let banner = banner::Banner {
         address,
-        admin: proxy.admin_address(),
+        config: &config,
+        replaced: &replaced,
         options,
         state: &state,
         engines: &engines,
@@ -87,74 +102,18 @@ pub(crate) fn run(options: &DevOptions) -> Result<(), DevError> {
     result.map_err(DevError::proxy).and(engines.stop())
 }
 
-/// Checks that the address can be bound, before any engine is started or cluster created. This
-/// socket doesn't set `SO_REUSEPORT`, so it also detects another proxy on the port.
-fn check_bindable(address: SocketAddr) -> Result<(), DevError> {
-    TcpListener::bind(address).map(drop).map_err(|source| DevError::Listen { address, source })
-}
-
-fn configuration(
-    options: &DevOptions,
-    state: &StateDir,
-    engines: &Engines,
-) -> Result<Config, DevError> {
-    let mut upstreams = Vec::new();
-    let to = match &options.to {
-        Some(to) if options.keep_header_case => {
-            let name: UpstreamName = "dev".parse().map_err(DevError::proxy)?;
-            let plain = UpstreamSettings::new(name.clone(), vec![to.clone()]);
-            upstreams.push(UpstreamSettings { keep_header_case: true, ..plain });
-            Destination::Upstream(name)
+/// Returns the function that loads the configuration again, and logs the new replacements.
+fn reloader(
+    mut instance: Instance,
+    mut reported: Vec<String>,
+) -> impl FnMut() -> Result<Config, Box<dyn std::error::Error>> {
+    move || {
+        let Loaded { config, replaced, .. } = instance.load()?;
+        instance.save()?;
+        for line in replaced.iter().filter(|line| !reported.contains(line)) {
+            tracing::info!("replaced {line}");
         }
-        Some(to) => Destination::Server(to.clone()),
-        // Requests go to the built-in page, and there is no upstream of this name.
-        None => Destination::Upstream("built-in".parse().map_err(DevError::proxy)?),
-    };
-    let host: HostPattern = "localhost".parse().map_err(DevError::proxy)?;
-    let mut timeouts = Timeouts { drain: DRAIN_TIMEOUT, ..Timeouts::default() };
-    if options.to.is_none() {
-        // The page describes the handshake, so a reload should use a new connection.
-        timeouts.idle = PAGE_IDLE_TIMEOUT;
-    }
-    let mut config = Config {
-        proxy: ProxySettings {
-            listen: vec![options.listen],
-            pid_file: Some(state.run_dir().join("proxy.pid")),
-            admin_listen: Some(SocketAddr::from(([127, 0, 0, 1], 0))),
-            ..ProxySettings::default()
-        },
-        hsm: HsmSettings {
-            engines: engines.sockets().iter().cloned().map(EngineAddress::Unix).collect(),
-            user: provision::WEB_USER.parse().map_err(DevError::proxy)?,
-            password_file: Some(state.password_file(provision::WEB_USER)),
-            ..HsmSettings::default()
-        },
-        sites: vec![SiteSettings::new(vec![host.clone()], vec![state.certificate()], to)],
-        upstreams,
-        // The certificate also covers the loopback addresses, for which clients send no SNI.
-        tls: TlsSettings { default_site: Some(host), ..TlsSettings::default() },
-        timeouts,
-        ..Config::default()
-    };
-    config.fit_limits("", keycore_files::Resources::current());
-    config.limits.connections = MAX_CONNECTIONS;
-    Ok(config)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn another_proxys_port_is_not_shared() {
-        let other =
-            crate::worker::listener::bind(SocketAddr::from(([127, 0, 0, 1], 0)), 1).unwrap();
-        let bound = other[0].local_addr().unwrap();
-        assert!(matches!(
-            check_bindable(bound),
-            Err(DevError::Listen { address, .. }) if address == bound
-        ));
-        drop(other);
-        check_bindable(bound).unwrap();
+        reported = replaced;
+        Ok(config)
     }
 }

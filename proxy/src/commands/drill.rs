@@ -20,6 +20,7 @@ use hsm_loadtest::{
 };
 
 use super::admin_client::reachable;
+use super::target::Selection;
 use crate::config::{Config, HostPattern, SiteSettings};
 use engines::ChosenEngine;
 pub(crate) use report::DrillReport;
@@ -60,9 +61,8 @@ const MIN_RESTART_TIMEOUT: Duration = Duration::from_secs(10);
     mut_arg("ca", |arg| arg.help("PEM file of the certificates to trust [default: the site's]")),
 )]
 pub(crate) struct Options {
-    /// Configuration file of the running proxy.
-    #[arg(long, value_name = "FILE", default_value = super::DEFAULT_CONFIG)]
-    pub(crate) config: PathBuf,
+    #[command(flatten)]
+    pub(super) selection: Selection,
     #[command(flatten)]
     pub(crate) drill: DrillArgs,
 }

@@ -4,13 +4,12 @@ mod report;
 
 use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use http::header::{HOST, HeaderName, HeaderValue};
 use http::{Method, Request, Uri};
 
-use super::DEFAULT_CONFIG;
+use super::target::Selection;
 use crate::access::PasswordFiles;
 use crate::certs::selection::Certificates;
 use crate::config::{Config, ConfigError, HostHeader, ListenerKind, Places};
@@ -46,9 +45,8 @@ pub(crate) struct Options {
     /// scheme that has the URL's port, or else the first one].
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<SocketAddr>,
-    /// Configuration file.
-    #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG)]
-    config: PathBuf,
+    #[command(flatten)]
+    selection: Selection,
 }
 
 /// Explains requests for the sites of one configuration.
@@ -74,7 +72,7 @@ enum UsageError {
 
 /// Prints the explanation. An error is a usage error.
 pub(crate) fn run(options: Options) -> Result<(), Box<dyn std::error::Error>> {
-    let explainer = Explainer::new(Config::load_with_places(&options.config)?);
+    let explainer = Explainer::new(options.selection.offline_target()?.in_its_directory()?.read()?);
     if let Some(address) = options.listen
         && !explainer.listeners(&options.url).any(|other| other == address)
     {
@@ -193,7 +191,10 @@ impl Explainer {
         site.prepare(&info, &mut head);
 
         let mut report = Report::new(site, settings, &rules, &self.places, &info);
-        report.add("site", format_args!("{} ({})", site.name(), self.places.site(index)));
+        match self.places.site(index) {
+            "" => report.add("site", site.name()),
+            place => report.add("site", format_args!("{} ({place})", site.name())),
+        }
         for (_, problem) in self.problems.iter().filter(|(name, _)| name == site.name()) {
             report.add("warning", problem);
         }
@@ -232,6 +233,7 @@ fn header(text: &str) -> Result<(HeaderName, HeaderValue), UsageError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::DEFAULT_CONFIG;
 
     #[test]
     fn the_example_in_the_manual_is_what_the_command_prints() {

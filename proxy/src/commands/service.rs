@@ -1,32 +1,46 @@
 //! The options of the commands that act as the proxy's service.
 
-use std::path::{Path, PathBuf};
-
-use super::DEFAULT_CONFIG;
-use crate::process::{SwitchUserError, become_user};
+use super::target::{Selection, Target, TargetError};
+use crate::process::become_user;
 
 /// The configuration and the user of a proxy.
 #[derive(Debug, clap::Args)]
 pub(super) struct Service {
-    /// Configuration file [default: /etc/hsm-proxy/hsm-proxy.toml, for which root uses --as
-    /// hsm-proxy].
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
+    #[command(flatten)]
+    selection: Selection,
     /// Run as this user, normally the service's, which may log in by its uid and can read fewer
-    /// files than root. Requires root.
-    #[arg(long = "as", value_name = "USER")]
+    /// files than root. Requires root [default: hsm-proxy, if root uses the default configuration
+    /// file].
+    #[arg(long = "as", value_name = "USER", conflicts_with = "state_dir")]
     user: Option<String>,
 }
 
 impl Service {
-    /// Switches to the service's user, and returns the configuration file.
-    pub(super) fn enter(&self) -> Result<&Path, SwitchUserError> {
-        let file = self.config.as_deref().unwrap_or(Path::new(DEFAULT_CONFIG));
-        let is_service =
-            self.config.is_none() && file.exists() && rustix::process::geteuid().is_root();
-        if let Some(user) = self.user.as_deref().or(is_service.then_some("hsm-proxy")) {
+    /// Switches to the service's user, and returns the proxy.
+    pub(super) fn enter(&self) -> Result<Target, TargetError> {
+        self.enter_with(Selection::target)
+    }
+
+    /// Like [`Self::enter`], for a command that only reads files.
+    pub(super) fn enter_offline(&self) -> Result<Target, TargetError> {
+        self.enter_with(Selection::offline_target)
+    }
+
+    fn enter_with(
+        &self,
+        select: fn(&Selection) -> Result<Target, TargetError>,
+    ) -> Result<Target, TargetError> {
+        if let Some(user) = &self.user {
             become_user(user)?;
+            return Ok(self.selection.file_target());
         }
-        Ok(file)
+        let target = select(&self.selection)?;
+        if self.selection.config.is_none()
+            && matches!(&target, Target::File(file) if file.exists())
+            && rustix::process::geteuid().is_root()
+        {
+            become_user("hsm-proxy")?;
+        }
+        target.in_its_directory()
     }
 }

@@ -58,6 +58,19 @@ impl Config {
         Self::with_places(Source { path: None, text: text.to_owned().into() })
     }
 
+    /// Like [`Self::load_with_places`], but `adapt` changes the validated settings. It sees all
+    /// routes in `route_rules`, and must keep the order of the tables.
+    #[doc(hidden)]
+    pub fn load_adapted<E: From<ConfigError>>(
+        path: &Path,
+        adapt: impl FnOnce(&mut Self) -> Result<(), E>,
+    ) -> Result<(Self, Places), E> {
+        let (mut config, sources) = Self::read_sources(Source::read(path)?, None)?;
+        adapt(&mut config)?;
+        let places = Places::new(&config, &sources);
+        Ok((config.optimized(), places))
+    }
+
     fn with_places(main: Source) -> Result<(Self, Places), ConfigError> {
         let (config, sources) = Self::read_sources(main, None)?;
         let places = Places::new(&config, &sources);

@@ -63,7 +63,8 @@ pub struct RouteRule {
     site: Option<HostPattern>,
     /// An address in the site's `listen`. It selects one of several sites that have this host.
     #[schemars(with = "Option<String>")]
-    pub(super) listen: Option<SocketAddr>,
+    #[doc(hidden)]
+    pub listen: Option<SocketAddr>,
     /// Host names, one of which must match. It needs `route-order = "listed"`.
     #[serde(default, deserialize_with = "non_empty")]
     #[schemars(with = "Vec<String>", length(min = 1))]

@@ -1,20 +1,26 @@
 //! The start-up banner of `hsm-proxy dev`.
 
 use std::fmt::Write;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
-use keycore_files::shell_path;
+use keycore_files::{shell_path, shell_quote};
 
 use super::DevOptions;
 use super::engines::{Engines, find_program};
 use super::provision::{Provisioned, WEB_USER};
 use super::state::StateDir;
+use crate::commands::admin_client::reachable;
+use crate::config::{Config, ListenerKind, SiteSettings};
+
+/// The most sites that are listed.
+const MAX_LISTED_SITES: usize = 10;
 
 /// The data shown in the banner.
 pub(super) struct Banner<'a> {
     pub(super) address: SocketAddr,
-    pub(super) admin: Option<SocketAddr>,
+    pub(super) config: &'a Config,
+    pub(super) replaced: &'a [String],
     pub(super) options: &'a DevOptions,
     pub(super) state: &'a StateDir,
     pub(super) engines: &'a Engines,
@@ -37,24 +43,12 @@ impl Banner<'_> {
     }
 
     fn write(&self, text: &mut String) -> std::fmt::Result {
-        let port = self.address.port();
         let root = display(self.state.root());
         let headline =
             if self.certificate.is_new { "Created a cluster" } else { "Using the cluster" };
-        writeln!(text, "{headline} in {root}: the keys are in the engines and nowhere else.\n")?;
-        match &self.options.to {
-            Some(to) => writeln!(text, "  https://localhost:{port}/   →  {to}\n")?,
-            None => writeln!(
-                text,
-                "  https://localhost:{port}/   →  a page that shows who signed your handshake\n"
-            )?,
-        }
-        writeln!(
-            text,
-            "  try it      curl --cacert {} https://localhost:{port}/",
-            display(&self.state.ca())
-        )?;
-        if let Some(admin) = self.admin {
+        writeln!(text, "{headline} in {root}. Keep it private: it has the keys and passwords.\n")?;
+        self.write_sites(text)?;
+        if let Some(admin) = self.config.proxy.admin_listen {
             writeln!(text, "  status      http://{admin}/   (engines, handshakes, failovers)")?;
         }
         for (number, socket) in self.engines.sockets().iter().enumerate() {
@@ -68,15 +62,8 @@ impl Banner<'_> {
                  lost)"
             )?;
         }
-        // `hsm-loadtest` is not installed with every proxy.
-        if find_program("hsm-loadtest").is_ok() {
-            writeln!(
-                text,
-                "  under load  {} drill --state-dir {root} --connect {} --kill 0 --at 3s",
-                program("hsm-loadtest"),
-                self.address
-            )?;
-        }
+        let proxy = program("hsm-proxy");
+        writeln!(text, "  under load  {proxy} drill --state-dir {root} --kill 0 --yes")?;
         if let Some(socket) = self.engines.sockets().first() {
             writeln!(
                 text,
@@ -88,10 +75,14 @@ impl Banner<'_> {
         }
         writeln!(text)?;
         writeln!(text, "  CA          {}", display(&self.state.ca()))?;
+        let certificate = match self.options.config {
+            Some(_) => self.state.certificate_dir(),
+            None => self.state.certificate(),
+        };
         writeln!(
             text,
             "  certificate {}   key {} (p256, in the engines)",
-            display(&self.state.certificate()),
+            display(&certificate),
             self.certificate.key.id
         )?;
         writeln!(text, "  passwords   {}", display(&self.state.root().join("secrets")))?;
@@ -103,6 +94,61 @@ impl Banner<'_> {
              store."
         )?;
         writeln!(text, "ready on {}; Ctrl-C stops everything", self.address)
+    }
+
+    /// Writes the sites, the replaced settings, and a command that requests the first site.
+    fn write_sites(&self, text: &mut String) -> std::fmt::Result {
+        let sites = self.config.sites.iter().filter(|site| site.stream.is_none());
+        let urls: Vec<_> = sites.filter_map(|site| SiteUrl::new(self.config, site)).collect();
+        let to = match (&self.options.config, &self.options.to) {
+            (Some(_), _) => String::new(),
+            (None, Some(to)) => format!("   →  {to}"),
+            (None, None) => "   →  a page that shows who signed your handshake".to_owned(),
+        };
+        for SiteUrl { url, connect_to } in urls.iter().take(MAX_LISTED_SITES) {
+            let at = connect_to.map(|it| format!(" at {}", it.ip())).unwrap_or_default();
+            writeln!(text, "  {url}{at}{to}")?;
+        }
+        if urls.len() > MAX_LISTED_SITES {
+            writeln!(text, "  and {} more", urls.len() - MAX_LISTED_SITES)?;
+        }
+        if let Some(file) = &self.options.config {
+            writeln!(text, "\n{} is reloaded when you save it. Replaced:", display(file))?;
+            self.replaced.iter().try_for_each(|line| writeln!(text, "  {line}"))?;
+        }
+        writeln!(text)?;
+        let Some(SiteUrl { url, connect_to }) = urls.first() else { return Ok(()) };
+        write!(text, "  try it      curl --cacert {}", display(&self.state.ca()))?;
+        if let Some(address) = connect_to {
+            write!(text, " --noproxy '*' --connect-to {}", shell_quote(format!("::{address}")))?;
+        }
+        writeln!(text, " {}", shell_quote(url))
+    }
+}
+
+/// A URL of a site.
+struct SiteUrl {
+    url: String,
+    /// The listener, if the URL's host does not resolve to it.
+    connect_to: Option<SocketAddr>,
+}
+
+impl SiteUrl {
+    fn new(config: &Config, site: &SiteSettings) -> Option<Self> {
+        let (address, kind) = config.proxy.listeners().find(|&(address, kind)| {
+            site.listens_on(address) && (site.has_tls() || kind == ListenerKind::Redirect)
+        })?;
+        let host = site.host.first()?;
+        let host = match host.wildcard_suffix() {
+            Some(suffix) => format!("any.{suffix}"),
+            None if host.is_any() => "localhost".to_owned(),
+            None => host.to_url_host(),
+        };
+        let scheme = if kind == ListenerKind::Tls { "https" } else { "http" };
+        let address = reachable(address);
+        let resolves = host == "localhost" && address.ip() == Ipv4Addr::LOCALHOST;
+        let url = format!("{scheme}://{host}:{}/", address.port());
+        Some(Self { url, connect_to: (!resolves).then_some(address) })
     }
 }
 
@@ -122,7 +168,7 @@ fn program(name: &str) -> String {
 }
 
 /// Formats a path relative to the working directory, if it is inside it.
-fn display(path: &Path) -> String {
+pub(super) fn display(path: &Path) -> String {
     let current_dir = std::env::current_dir().unwrap_or_default();
     match path.strip_prefix(&current_dir) {
         Ok(relative) if !relative.as_os_str().is_empty() => shell_path(relative),

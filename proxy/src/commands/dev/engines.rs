@@ -52,8 +52,7 @@ impl Engines {
             .spawn()
             .map_err(|source| DevError::io(&program, source))?;
         let stdin = supervisor.stdin.take();
-        let sockets =
-            (0..replicas).map(|n| state.run_dir().join(format!("engine-{n}.sock"))).collect();
+        let sockets = state.sockets(replicas);
         let mut engines = Self { supervisor, stdin, sockets, log: log.clone() };
         engines.wait_until_up(&log)?;
         Ok(engines)

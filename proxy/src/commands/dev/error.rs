@@ -6,6 +6,21 @@ use std::path::{Path, PathBuf};
 /// An error from `hsm-proxy dev`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DevError {
+    /// The user's configuration is invalid.
+    #[error(transparent)]
+    Config(#[from] crate::config::ConfigError),
+    /// The configuration is a directory, or a pipe, which can be read only once.
+    #[error("--config {}: name a regular file, which can be read again", .0.display())]
+    NotAFile(PathBuf),
+    /// The hosts of a site don't fit into one certificate.
+    #[error("can't issue one certificate for the hosts of {site}: {source}; split the site")]
+    Hosts { site: String, source: hsm_certs::InvalidCertificateName },
+    /// Another command was given a state directory that is not in use.
+    #[error("no `hsm-proxy dev` of this user runs with the state directory {}", .0.display())]
+    NotRunning(PathBuf),
+    /// Another command ran before the first certificates were issued.
+    #[error("{} does not exist: wait until `hsm-proxy dev` is ready, or restart it", .0.display())]
+    NotProvisioned(PathBuf),
     /// The state directory can't be created or accessed.
     #[error("can't store state in {}: {source}; choose another --state-dir", .path.display())]
     StateDir { path: PathBuf, source: std::io::Error },

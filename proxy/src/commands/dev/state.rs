@@ -5,9 +5,10 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use keycore_files::MAX_STATE_FILE;
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{FlockOperation, OFlags, flock};
 use zeroize::Zeroizing;
 
 use super::error::DevError;
@@ -15,10 +16,15 @@ use super::error::DevError;
 /// Longest path of a Unix socket, in bytes (`unix(7)`).
 const MAX_SOCKET_PATH: usize = 107;
 
+/// Locked while `dev` runs. Other commands test it instead of `dev.lock`, where they would make a
+/// starting `dev` fail.
+const RUNNING_LOCK: &str = "run/running.lock";
+
 /// The state directory of `dev`, accessible only to its owner.
+#[derive(Clone)]
 pub(super) struct StateDir {
     root: PathBuf,
-    _lock: File,
+    locks: Vec<Arc<File>>,
 }
 
 impl StateDir {
@@ -37,7 +43,67 @@ impl StateDir {
             return Err(DevError::PathTooLong { path: socket, limit: MAX_SOCKET_PATH });
         }
         let lock = lock(&run_dir.join("dev.lock"))?;
-        Ok(Self { root, _lock: lock })
+        let state = Self { root, locks: vec![Arc::new(lock)] };
+        state.hide_from_git()?;
+        Ok(state)
+    }
+
+    /// Opens the directory of a `dev` that another process of this user runs.
+    pub(super) fn of_running(path: &Path) -> Result<Self, DevError> {
+        let is_own = |root: &PathBuf| root.metadata().is_ok_and(|it| is_private(&it));
+        let root = path.canonicalize().ok().filter(|root| is_own(root) && is_running(root));
+        let root = root.ok_or_else(|| DevError::NotRunning(path.to_owned()))?;
+        Ok(Self { root, locks: Vec::new() })
+    }
+
+    /// Makes [`is_running`] true until this value is dropped.
+    pub(super) fn mark_running(&mut self) -> Result<(), DevError> {
+        let path = self.root.join(RUNNING_LOCK);
+        let file = File::create(&path).and_then(|file| file.lock().map(|()| file));
+        self.locks.push(Arc::new(file.map_err(|source| DevError::io(&path, source))?));
+        Ok(())
+    }
+
+    /// Keeps `git add` from staging the CA's key and the secrets. If the directory is a repository
+    /// or has the user's own `.gitignore`, only the subdirectories are hidden.
+    fn hide_from_git(&self) -> Result<(), DevError> {
+        const EVERYTHING: &str = "*\n";
+        let file = self.root.join(".gitignore");
+        if !file.exists() && !self.root.join(".git").exists() {
+            return self.write(&file, EVERYTHING.as_bytes(), 0o644);
+        }
+        if keycore_files::read_to_string(&file, MAX_STATE_FILE).is_ok_and(|it| it == EVERYTHING) {
+            return Ok(());
+        }
+        let files = ["engine", "run", "secrets"].map(|it| self.root.join(it).join(".gitignore"));
+        let mut missing = files.iter().filter(|file| !file.exists());
+        missing.try_for_each(|file| self.write(file, EVERYTHING.as_bytes(), 0o644))
+    }
+
+    /// The file that describes the running `dev` to other commands.
+    pub(super) fn record(&self) -> PathBuf {
+        self.run_dir().join("dev.json")
+    }
+
+    /// The engines' sockets, by number.
+    pub(super) fn sockets(&self, replicas: u16) -> Vec<PathBuf> {
+        (0..replicas).map(|n| self.run_dir().join(format!("engine-{n}.sock"))).collect()
+    }
+
+    /// Creates the directories that only `--config` needs.
+    pub(super) fn create_site_dirs(&self) -> Result<(), DevError> {
+        create_private_dir(&self.log_dir())?;
+        create_private_dir(&self.certificate_dir())
+    }
+
+    /// The directory of the access logs.
+    pub(super) fn log_dir(&self) -> PathBuf {
+        self.root.join("logs")
+    }
+
+    /// The directory of the certificates for the user's sites.
+    pub(super) fn certificate_dir(&self) -> PathBuf {
+        self.root.join("certificates")
     }
 
     /// The directory of sockets and PID files.
@@ -99,7 +165,8 @@ impl StateDir {
 
     /// Writes a file atomically.
     pub(super) fn write(&self, path: &Path, content: &[u8], mode: u32) -> Result<(), DevError> {
-        let partial = path.with_extension("partial");
+        // `check` may issue a certificate at the same time as `dev`.
+        let partial = path.with_extension(format!("{}.partial", std::process::id()));
         let write = || {
             let mut file = OpenOptions::new()
                 .write(true)
@@ -115,13 +182,25 @@ impl StateDir {
     }
 }
 
+/// Whether a `dev` runs with this state directory.
+pub(crate) fn is_running(state_dir: &Path) -> bool {
+    // Non-blocking, so that a FIFO of this name can't stop the command.
+    let flags = OFlags::NONBLOCK.bits().cast_signed();
+    let file = File::options().read(true).custom_flags(flags).open(state_dir.join(RUNNING_LOCK));
+    file.is_ok_and(|file| matches!(file.try_lock_shared(), Err(fs::TryLockError::WouldBlock)))
+}
+
+fn is_private(directory: &fs::Metadata) -> bool {
+    directory.uid() == rustix::process::geteuid().as_raw() && directory.mode() & 0o022 == 0
+}
+
 /// Creates a private directory. An existing one must not be writable by other users, who could
 /// plant their own secrets in it.
 fn create_private_dir(path: &Path) -> Result<(), DevError> {
     let failed = |source| DevError::StateDir { path: path.to_owned(), source };
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed)?;
     let metadata = fs::metadata(path).map_err(failed)?;
-    if metadata.uid() != rustix::process::geteuid().as_raw() || metadata.mode() & 0o022 != 0 {
+    if !is_private(&metadata) {
         return Err(failed(io::Error::other(
             "it belongs to another user, or others may write to it",
         )));

@@ -164,8 +164,14 @@ impl Background {
             let successor = Box::pin(std::future::pending());
             return Ok(Self { maintenance, successor, attempt, store });
         };
-        let reloads =
-            reload::watch_config(proxy.reloader(), watched, signal(SignalKind::hangup())?);
+        let uses_signals = watched.uses_signals();
+        let hangup = uses_signals.then(|| signal(SignalKind::hangup())).transpose()?;
+        let reloads = reload::watch_config(proxy.reloader(), watched, hangup);
+        let maintenance = Box::pin(async move { tokio::join!(maintenance, reloads).0 });
+        if !uses_signals {
+            let successor = Box::pin(std::future::pending());
+            return Ok(Self { maintenance, successor, attempt, store });
+        }
         let program = Program::current()?;
         let upgrade_signal = signal(SignalKind::user_defined2())?;
         let successor = hand_over(
@@ -175,7 +181,6 @@ impl Background {
             upgrade_signal,
             Arc::clone(&attempt),
         );
-        let maintenance = Box::pin(async move { tokio::join!(maintenance, reloads).0 });
         Ok(Self { maintenance, successor: Box::pin(successor), attempt, store })
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -29,24 +30,24 @@ use crate::{acme, file_io, files};
 pub(crate) fn watch_config(
     reloader: Reloader,
     watched: WatchedConfig,
-    hangup: Signal,
+    hangup: Option<Signal>,
 ) -> impl Future<Output = Infallible> {
     // Bound at once, so that a request can follow the notification of readiness.
-    let requests = Requests::bind(&watched.sources.main);
+    let requests = Requests::bind(&watched.name);
     follow_triggers(reloader, watched, hangup, requests)
 }
 
 async fn follow_triggers(
     reloader: Reloader,
     mut watched: WatchedConfig,
-    mut hangup: Signal,
+    mut hangup: Option<Signal>,
     mut requests: Requests,
 ) -> Infallible {
     let mut backoff: Option<Backoff> = None;
     loop {
         let mut request = None;
         let trigger = tokio::select! {
-            Some(()) = hangup.recv() => Trigger::Signal,
+            Some(()) = async { hangup.as_mut()?.recv().await } => Trigger::Signal,
             received = requests.next() => {
                 request = Some(received);
                 Trigger::Command
@@ -150,8 +151,14 @@ struct Outcome {
     is_temporary: bool,
 }
 
+/// A replacement for [`Config::load`].
+type Loader = Box<dyn FnMut() -> Result<Config, Box<dyn Error>> + Send + Sync>;
+
 /// The configuration file and the files that it refers to.
 pub(crate) struct WatchedConfig {
+    /// The path by which `hsm-proxy reload` finds this proxy.
+    name: PathBuf,
+    loader: Option<Loader>,
     sources: Sources,
     /// The main file and the included ones.
     configuration: WatchedFiles,
@@ -165,10 +172,32 @@ impl WatchedConfig {
     /// Starts watching a configuration file. Call this before reading it, so that no change is
     /// missed.
     pub(crate) fn new(path: PathBuf) -> Self {
-        let mut sources = Sources::new(path);
+        let mut sources = Sources::new(path.clone());
         let configuration = WatchedFiles::new(sources.list());
         let none = || WatchedFiles::new(Vec::new());
-        Self { sources, configuration, referenced: none(), for_document: none() }
+        Self {
+            name: path,
+            loader: None,
+            sources,
+            configuration,
+            referenced: none(),
+            for_document: none(),
+        }
+    }
+
+    /// Reloads with `loader`, and receives requests under `name`. This is for `hsm-proxy dev`.
+    pub(crate) fn with_loader(
+        self,
+        name: PathBuf,
+        loader: impl FnMut() -> Result<Config, Box<dyn Error>> + Send + Sync + 'static,
+    ) -> Self {
+        Self { name, loader: Some(Box::new(loader)), ..self }
+    }
+
+    /// Whether SIGHUP reloads and SIGUSR2 upgrades. `hsm-proxy dev` must exit with its terminal,
+    /// and can't hand over its engines.
+    pub(crate) fn uses_signals(&self) -> bool {
+        self.loader.is_none()
     }
 
     /// Also watches the files that `config` refers to. Call this before reading them.
@@ -217,7 +246,11 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
         watched.list_sources();
         watched.configuration.mark_loaded();
     }
-    let loaded = Config::load(&watched.sources.main).map_err(|error| error.to_string());
+    let loaded = match &mut watched.loader {
+        Some(load) => load().map_err(|error| error.to_string()),
+        None => Config::load(&watched.sources.main).map_err(|error| error.to_string()),
+    };
+    let force = if watched.uses_signals() { "send SIGHUP" } else { "run `hsm-proxy reload`" };
     if !is_requested {
         watched.list_sources();
     }
@@ -225,10 +258,10 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
         // A shell empties the file before it runs a command whose output is redirected there.
         if config.serves_nothing() && !is_requested && !reloader.configuration().serves_nothing() {
             let path = watched.sources.main.display();
-            return Err(format!("{path} has no [[site]]; send SIGHUP to remove all sites"));
+            return Err(format!("{path} has no [[site]]; {force} to remove all sites"));
         }
         if !is_requested && let Some(file) = watched.emptied_file(&config, reloader) {
-            return Err(format!("{} is empty; remove it, or send SIGHUP", file.display()));
+            return Err(format!("{} is empty; remove it, or {force}", file.display()));
         }
         Ok(config)
     });

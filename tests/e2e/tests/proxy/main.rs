@@ -10,6 +10,7 @@ mod certificate_health;
 mod concurrent;
 mod control;
 mod declined_upgrade;
+mod dev;
 mod differential;
 mod examples;
 mod failover;

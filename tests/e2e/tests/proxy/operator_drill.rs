@@ -114,7 +114,7 @@ fn both_drills_accept_the_same_options() {
     };
     let of_proxy = options("hsm-proxy", "--config");
     assert!(of_proxy.contains("--at") && of_proxy.contains("--around"), "{of_proxy:?}");
-    assert_eq!(of_proxy, options("hsm-loadtest", "--state-dir"));
+    assert_eq!(of_proxy, options("hsm-loadtest", ""));
 }
 
 #[test]

@@ -1,0 +1,145 @@
+//! Decides whether a command is for `hsm-proxy dev`, or for the proxy of a configuration file.
+
+use std::path::{Path, PathBuf};
+
+use super::DEFAULT_CONFIG;
+use super::dev::{self, DEFAULT_STATE_DIR, DevError, Instance};
+use crate::config::{Config, ConfigError, Places};
+use crate::process::SwitchUserError;
+
+/// The options that select a proxy.
+#[derive(Debug, clap::Args)]
+pub(super) struct Selection {
+    /// Configuration file [default: /etc/hsm-proxy/hsm-proxy.toml].
+    #[arg(long, value_name = "FILE")]
+    pub(super) config: Option<PathBuf>,
+    /// Use the `hsm-proxy dev` that runs with this state directory [default: .hsm-dev, if it is in
+    /// use and the default configuration file does not exist].
+    #[arg(long, value_name = "DIRECTORY", conflicts_with = "config")]
+    state_dir: Option<PathBuf>,
+}
+
+/// The proxy that a command is for.
+pub(super) enum Target {
+    File(PathBuf),
+    Dev(Box<Instance>),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TargetError {
+    #[error(
+        "this could mean the `hsm-proxy dev` that runs here, or the production proxy of {}, so \
+         nothing was done. For dev, pass --state-dir {DEFAULT_STATE_DIR} and no --config; for \
+         production, run the command in another directory",
+        .0.display()
+    )]
+    Ambiguous(PathBuf),
+    #[error("{0}; name a file with --config, or a running `hsm-proxy dev` with --state-dir")]
+    NoDefault(ConfigError),
+    #[error("`hsm-proxy dev` does not use ACME: its certificates come from its local CA")]
+    NoAcme,
+    #[error(transparent)]
+    Config(ConfigError),
+    #[error(transparent)]
+    Dev(#[from] DevError),
+    #[error(transparent)]
+    User(#[from] SwitchUserError),
+}
+
+impl Selection {
+    /// Returns the proxy for a command that contacts it, its engines or its CA.
+    pub(super) fn target(&self) -> Result<Target, TargetError> {
+        if let Some(file) = &self.config
+            && let Ok(instance) = Instance::find(Path::new(DEFAULT_STATE_DIR))
+            && let Ok(served) = instance.file().canonicalize()
+            && file.canonicalize().is_ok_and(|file| file == served)
+        {
+            return Err(TargetError::Ambiguous(file.clone()));
+        }
+        self.offline_target()
+    }
+
+    /// Returns the proxy for a command that only reads files, for which `--config` is unambiguous.
+    pub(super) fn offline_target(&self) -> Result<Target, TargetError> {
+        let state_dir = match &self.state_dir {
+            Some(directory) => directory,
+            None if self.config.is_some() || !dev::is_running(Path::new(DEFAULT_STATE_DIR)) => {
+                return Ok(self.file_target());
+            }
+            None if may_have_default_config() => {
+                return Err(TargetError::Ambiguous(DEFAULT_CONFIG.into()));
+            }
+            None => Path::new(DEFAULT_STATE_DIR),
+        };
+        Ok(Target::Dev(Box::new(Instance::find(state_dir)?)))
+    }
+
+    /// Returns the proxy of the configuration file, whether or not `dev` runs.
+    pub(super) fn file_target(&self) -> Target {
+        Target::File(self.config.clone().unwrap_or_else(|| DEFAULT_CONFIG.into()))
+    }
+}
+
+impl Target {
+    /// The file that the configuration comes from.
+    pub(super) fn file(&self) -> PathBuf {
+        match self {
+            Self::File(file) => file.clone(),
+            Self::Dev(instance) => instance.file(),
+        }
+    }
+
+    /// Like [`Self::file`], for a command that needs an ACME account.
+    pub(super) fn acme_file(self) -> Result<PathBuf, TargetError> {
+        match self {
+            Self::File(file) => Ok(file),
+            Self::Dev(_) => Err(TargetError::NoAcme),
+        }
+    }
+
+    /// The path by which the proxy receives requests for a reload.
+    pub(super) fn reload_name(&self) -> PathBuf {
+        match self {
+            Self::File(file) => file.clone(),
+            Self::Dev(instance) => instance.reload_name(),
+        }
+    }
+
+    /// Changes to the working directory of `dev`, to read the files that its configuration names.
+    pub(super) fn in_its_directory(self) -> Result<Self, TargetError> {
+        if let Self::Dev(instance) = &self {
+            instance.enter_directory()?;
+        }
+        Ok(self)
+    }
+
+    /// Loads the configuration. For `dev`, a host that was just added gets its certificate.
+    pub(super) fn load(&mut self) -> Result<Config, TargetError> {
+        match self {
+            Self::File(file) => Config::load(file).map_err(|error| config_error(file, error)),
+            Self::Dev(instance) => Ok(instance.load()?.config),
+        }
+    }
+
+    /// Loads the configuration with the places of its tables, and contacts no engine.
+    pub(super) fn read(&mut self) -> Result<(Config, Places), TargetError> {
+        match self {
+            Self::File(file) => {
+                Config::load_with_places(file).map_err(|error| config_error(file, error))
+            }
+            Self::Dev(instance) => Ok(instance.read().map(|it| (it.config, it.places))?),
+        }
+    }
+}
+
+fn config_error(file: &Path, error: ConfigError) -> TargetError {
+    if file == Path::new(DEFAULT_CONFIG) && !may_have_default_config() {
+        return TargetError::NoDefault(error);
+    }
+    TargetError::Config(error)
+}
+
+/// Also true if this user can't enter the file's directory.
+fn may_have_default_config() -> bool {
+    Path::new(DEFAULT_CONFIG).try_exists().unwrap_or(true)
+}
