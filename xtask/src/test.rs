@@ -11,6 +11,7 @@ mod plan;
 mod programs;
 mod requirement;
 mod runner;
+mod summary;
 
 use std::time::Instant;
 
@@ -22,7 +23,7 @@ use binary::{TestBinary, tier_of};
 use conditions::Tier;
 use plan::{Plan, Selection};
 use requirement::Requirement;
-use runner::Runner;
+use runner::{Outcome, Runner};
 
 /// Runs the tests.
 #[derive(Args, Default)]
@@ -104,11 +105,13 @@ impl Test {
         plan.skip(&unmet);
 
         let mut failed = Vec::new();
-        if !plan.tests().is_empty() && !runner.run(plan.tests())? {
-            failed.push("tests".to_owned());
+        if !plan.tests().is_empty()
+            && let Outcome::Failed(report) = runner.run(plan.tests())?
+        {
+            failed.push(report);
         }
         if has_doc_tests && !runner.run_doc_tests(&self.names)? {
-            failed.push("documentation tests".to_owned());
+            failed.insert(0, "documentation tests".to_owned());
         }
 
         print!("\n{}", plan.skipped());

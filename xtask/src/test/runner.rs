@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use super::binary::TestBinary;
 use super::catalog::TestCase;
+use super::summary::Summary;
 use crate::cargo::Workspace;
 use crate::error::Error;
-use crate::process::{output_of, run};
+use crate::process::{Server, output_of, run};
 
 pub(super) struct Runner<'a> {
     workspace: &'a Workspace,
@@ -25,18 +27,24 @@ impl<'a> Runner<'a> {
         Self { workspace, binaries, no_capture }
     }
 
-    /// Returns whether all tests passed.
-    pub(super) fn run(&self, tests: &[&TestCase]) -> Result<bool, Error> {
+    pub(super) fn run(&self, tests: &[&TestCase]) -> Result<Outcome, Error> {
         let file = tempfile::NamedTempFile::new()?;
         std::fs::write(&file, self.declarations(tests)?).map_err(Error::file(file.path()))?;
 
-        let mut command =
-            if self.has_nextest() { self.nextest(tests) } else { self.libtest(tests) };
+        let has_nextest = self.has_nextest();
+        let mut command = if has_nextest { self.nextest(tests) } else { self.libtest(tests) };
         command.env("HSM_E2E_BIN_DIR", self.workspace.debug());
         command.env("HSM_E2E_DECLARED", file.path());
         // Go programs such as etcd need much less CPU time with one thread and fewer collections.
         command.env("GOMAXPROCS", "1").env("GOGC", "400");
-        succeeds(command)
+        if !has_nextest {
+            return run_with_summary(command, tests.len());
+        }
+        if succeeds(command)? {
+            Ok(Outcome::Passed)
+        } else {
+            Ok(Outcome::Failed("see the summary above".to_owned()))
+        }
     }
 
     /// Returns the tools and the directory of programs of each test, as JSON. `hsm_hosts` reads it,
@@ -101,6 +109,30 @@ impl<'a> Runner<'a> {
         command.stdout(Stdio::null()).stderr(Stdio::null());
         run(command, "nextest").is_ok()
     }
+}
+
+/// The result of a run.
+pub(super) enum Outcome {
+    Passed,
+    /// With the text that ends the output.
+    Failed(String),
+}
+
+/// Runs `cargo test`, which prints no totals, and passes its output on.
+fn run_with_summary(command: Command, selected: usize) -> Result<Outcome, Error> {
+    let (mut cargo, output) = Server::start_piped(command)?;
+    let mut summary = Summary::default();
+    for line in BufReader::new(output).split(b'\n') {
+        let line = line?;
+        let line = String::from_utf8_lossy(&line);
+        println!("{line}");
+        summary.read(&line);
+    }
+    Ok(if cargo.wait()?.success() {
+        Outcome::Passed
+    } else {
+        Outcome::Failed(summary.report(selected))
+    })
 }
 
 fn succeeds(command: Command) -> Result<bool, Error> {

@@ -1,6 +1,6 @@
 //! Concurrent access from threads and from processes. The processes are copies of this test binary.
 
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::thread;
 
 use super::*;
@@ -58,12 +58,14 @@ fn processes_that_commit_at_once_lose_nothing() {
                     "--quiet",
                 ])
                 .env("KEYCORE_STORE_TEST", file.path())
+                .stdout(Stdio::piped())
                 .spawn()
                 .unwrap()
         })
         .collect();
-    for mut child in children {
-        assert!(child.wait().unwrap().success());
+    for child in children {
+        let output = child.wait_with_output().unwrap();
+        assert!(output.status.success(), "{output:?}");
     }
     assert_eq!(counter_value(&file), 60);
 }
