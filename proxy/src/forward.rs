@@ -407,16 +407,18 @@ impl NewConnection {
         let tunnel = client.tunnel.take();
         if let Some(tunnel) = tunnel {
             let stall = client.with_latest_settings().forwarder.timeouts.stall;
+            let connection = Rc::clone(&client.connection);
+            let on_stall = || source.current().recorder.record_cut(&connection, Cut::Stall);
             // A tunnel may outlive many configurations, and needs none of them.
             drop(client);
-            let drained = async move {
+            let drained = async {
                 shutdown.requested_in_task().await;
                 let drain = source.current().forwarder.timeouts.drain;
                 tokio::time::sleep(drain).await;
                 relay::Cause::Drain
             };
             // The future is boxed because few connections need it.
-            Box::pin(tunnel.run(stall, drained)).await;
+            Box::pin(tunnel.run(stall, drained, on_stall)).await;
         } else if let Some(upgrade) = last_upgrade.take() {
             let closing = Box::pin(tunnel::close_declined(upgrade));
             let controls = Controls::close_only(|| {});

@@ -132,8 +132,9 @@ impl Activity {
         let since = |timestamp| self.instant_of(timestamp).max(last_delivery);
         let stall = Duration::from_nanos(self.stall.load(Relaxed));
         if self.in_flight.load(Relaxed) > 0 {
-            let sent = if is_delivered { since(&self.last_write) } else { last_delivery };
-            Waiting::Exchange(sent.max(since(&self.last_read)), stall)
+            // If nothing waits for the client, only the requests' own timers apply.
+            let progress = if is_delivered { Instant::now() } else { since(&self.last_read) };
+            Waiting::Exchange(progress, stall)
         } else if !self.served.load(Relaxed) {
             Waiting::FirstRequest(self.start)
         } else if !is_delivered {

@@ -85,7 +85,7 @@ impl NewConnection {
                 return Poll::Ready(result);
             }
             let _ = shared.quic.poll_packets(cx);
-            // Each stream has its own timers, so the connection never counts as stalled.
+            // This is the clock of the flood limits.
             activity.record_write();
             requests.as_mut().poll(cx)
         }));

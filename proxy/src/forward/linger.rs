@@ -20,9 +20,9 @@ use crate::peers::send_queue::SendQueue;
 /// How long to wait for input from a client that may still be sending.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How many bytes are discarded after an error. This gives the client time to read the `GOAWAY`
-/// without letting a flood continue.
-const MAX_BYTES_AFTER_ERROR: usize = 256 * 1024;
+/// How many bytes from an HTTP/2 client can prolong the wait. This gives it time to read without
+/// letting a flood continue.
+const MAX_HTTP2_BYTES: usize = 256 * 1024;
 
 /// The maximum number of reads before yielding to other connections.
 const MAX_READS_PER_POLL: usize = 16;
@@ -61,7 +61,7 @@ impl Linger {
         io: &mut BoxedStream,
         activity: &Activity,
     ) -> Poll<()> {
-        if self.poll_discard(cx, io).is_ready() {
+        if self.poll_discard(cx, io, activity).is_ready() {
             return Poll::Ready(());
         }
         while self.timer.as_mut().is_none_or(|timer| timer.as_mut().poll(cx).is_ready()) {
@@ -81,21 +81,28 @@ impl Linger {
     }
 
     /// Ready at the end of the input.
-    fn poll_discard(&mut self, cx: &mut Context<'_>, io: &mut BoxedStream) -> Poll<()> {
+    fn poll_discard(
+        &mut self,
+        cx: &mut Context<'_>,
+        io: &mut BoxedStream,
+        activity: &Activity,
+    ) -> Poll<()> {
         let mut sink = [const { MaybeUninit::uninit() }; 8192];
         for _ in 0..MAX_READS_PER_POLL {
             let mut buffer = ReadBuf::uninit(&mut sink);
             let read = ready!(Pin::new(&mut *io).poll_read(cx, &mut buffer));
-            if read.is_err()
-                || buffer.filled().is_empty()
-                || self.discarded >= MAX_BYTES_AFTER_ERROR
-            {
+            if read.is_err() || buffer.filled().is_empty() {
                 return Poll::Ready(());
             }
-            if self.until == Until::ErrorRead {
-                self.discarded += buffer.filled().len();
-            } else {
-                self.deadline = Instant::now() + DISCARD_IDLE_TIMEOUT;
+            self.discarded = self.discarded.saturating_add(buffer.filled().len());
+            match self.until {
+                Until::Silent => self.deadline = Instant::now() + DISCARD_IDLE_TIMEOUT,
+                Until::Closed if self.discarded <= MAX_HTTP2_BYTES => {
+                    activity.record_read();
+                    activity.record_credit();
+                }
+                Until::ErrorRead if self.discarded > MAX_HTTP2_BYTES => return Poll::Ready(()),
+                _ => {}
             }
         }
         cx.waker().wake_by_ref();

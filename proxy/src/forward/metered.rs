@@ -230,8 +230,7 @@ impl Metered {
                     Until::Delivered
                 }
             }
-            Inspection::Http2(inspector, _) if inspector.is_graceful() => Until::Closed,
-            Inspection::Http2(..) => Until::ErrorRead,
+            Inspection::Http2(inspector, _) => inspector.linger_until(),
             Inspection::Http1(_) | Inspection::Nothing => return None,
         })
     }

@@ -10,6 +10,8 @@ use tracing::debug;
 
 use crate::forward::metered::Metered;
 use crate::forward::relay::{Cause, Relay, Transferred, close_after_delivery};
+use crate::peers::send_queue::SendQueue;
+use crate::peers::transport::Transport;
 use crate::upstream::{Lease, Resettable};
 
 /// A client and an upstream that have switched protocols (RFC 9110, section 7.8). Bytes are copied
@@ -25,8 +27,13 @@ pub(super) struct Tunnel {
 
 impl Tunnel {
     /// Runs until both sides have closed, one of them fails, a time limit is reached, or `drained`
-    /// completes.
-    pub(super) async fn run(self, stall: Duration, drained: impl Future<Output = Cause>) {
+    /// completes. Calls `on_stall` if it times out with data for the client.
+    pub(super) async fn run(
+        self,
+        stall: Duration,
+        drained: impl Future<Output = Cause>,
+        on_stall: impl FnOnce(),
+    ) {
         let Self { client, upstream, mut lease, idle } = self;
         // The path keeps the buffer of its request alive.
         lease.path = None;
@@ -50,6 +57,11 @@ impl Tunnel {
         let ending = relay.run((&mut client, server), &transferred, drained, |_, _| {}).await;
         if !ending.is_complete() {
             debug!(upstream = %upstream_url, ?ending, "tunnel ended early");
+        }
+        if matches!(ending.cause, Cause::Idle | Cause::Stall)
+            && !SendQueue::new(client.tcp()).sample().is_empty
+        {
+            on_stall();
         }
         if ending.awaits_delivery() {
             Box::pin(close_after_delivery(client, server, stall)).await;

@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use crate::pace::{MAX_WAITING_BYTES, MAX_WORKER_WAITING_BYTES};
+use crate::pace::max_window_growth;
 
 /// The window of each stream.
 pub(super) const STREAM_WINDOW: u32 = 1 << 20;
@@ -17,12 +17,6 @@ pub(super) const CONNECTION_WINDOW: u32 = 2 << 20;
 
 /// The credit that uploads leave for other streams.
 const HEADROOM: u64 = 256 << 10;
-
-/// The maximum credit that a connection reserves for its uploads.
-const MAX_RESERVED: u64 = MAX_WAITING_BYTES as u64;
-
-/// The maximum growth of all connections of one socket together.
-const MAX_TOTAL_GROWTH: u32 = MAX_WORKER_WAITING_BYTES as u32;
 
 /// The total growth of the windows of one socket's connections.
 #[derive(Clone, Default)]
@@ -44,8 +38,10 @@ impl ReceiveWindow {
     pub(super) fn reserve(&mut self, bytes: u32) -> Option<u32> {
         self.reserved += u64::from(bytes);
         // quinn withholds free credit until it amounts to an eighth of the window.
-        let needed = ((self.reserved.min(MAX_RESERVED) + HEADROOM) * 8 / 7) as u32;
-        let growth = needed.saturating_sub(self.size).min(MAX_TOTAL_GROWTH - self.pool.0.get());
+        let needed = (self.reserved + HEADROOM) * 8 / 7;
+        let others = self.pool.0.get() - (self.size - CONNECTION_WINDOW);
+        let max = CONNECTION_WINDOW + max_window_growth(others as usize) as u32;
+        let growth = (needed.min(max.into()) as u32).saturating_sub(self.size);
         self.pool.0.update(|total| total + growth);
         self.size += growth;
         (growth > 0).then_some(self.size)
@@ -87,12 +83,10 @@ mod tests {
     #[test]
     fn growth_is_limited_per_connection_and_per_socket() {
         let pool = WindowPool::default();
-        let windows: Vec<_> = (0..20).map(|_| with_uploads(&pool, 200)).collect();
-        assert_eq!(windows[0].size >> 20, 146);
-        assert_eq!(windows[19].size, CONNECTION_WINDOW);
-        let growth: u32 = windows.iter().map(|window| window.size - CONNECTION_WINDOW).sum();
-        assert_eq!(growth, MAX_TOTAL_GROWTH);
+        let windows: Vec<_> = (0..10).map(|_| with_uploads(&pool, 200)).collect();
+        let growth: Vec<_> = windows.iter().map(|it| (it.size - CONNECTION_WINDOW) >> 20).collect();
+        assert_eq!(growth, [150, 75, 37, 18, 9, 4, 2, 1, 0, 0]);
         drop(windows);
-        assert_eq!(with_uploads(&pool, 200).size >> 20, 146);
+        assert_eq!(with_uploads(&pool, 128).size >> 20, 146);
     }
 }

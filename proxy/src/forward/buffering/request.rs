@@ -2,7 +2,6 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -13,7 +12,6 @@ use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, SizeHint};
 
 use crate::forward::Client;
-use crate::forward::activity::Activity;
 use crate::http::body::{BodyError, ClientBody, RequestBody, StoredBody};
 use crate::http::headers::RequestHead;
 use crate::http::respond::ForwardError;
@@ -28,7 +26,6 @@ struct BufferedBody {
     tail: Option<Bytes>,
     length: u64,
     remaining: u64,
-    activity: Arc<Activity>,
 }
 
 /// Whether a request may be buffered. gRPC calls are not buffered, because they may wait for a
@@ -73,9 +70,8 @@ pub(in crate::forward) async fn buffer(
     head.remove(&EXPECT);
     head.remove(&TRAILER);
     head.set(CONTENT_LENGTH, length.into());
-    let activity = Arc::clone(&client.activity);
     let tail = spool.take_tail();
-    Ok(ClientBody::from_buffer(BufferedBody { spool, tail, length, remaining: length, activity }))
+    Ok(ClientBody::from_buffer(BufferedBody { spool, tail, length, remaining: length }))
 }
 
 /// Receives a body that is not forwarded, so that its framing and its length are checked.
@@ -109,8 +105,6 @@ impl Body for BufferedBody {
         let chunk = ready!(self.spool.poll_pop(cx, LARGE_CHUNK)).map_err(BodyError::File)?;
         let chunk = chunk.or_else(|| self.tail.clone().filter(|_| self.remaining > 0));
         self.remaining -= chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
-        // The client's connection is silent meanwhile, but must not time out.
-        self.activity.record_write();
         Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk))))
     }
 

@@ -9,6 +9,10 @@ use super::flood::{Flood, FloodGuard};
 use super::frames::{self, FrameHeader, MAX_FRAME_SIZE};
 use super::hpack::{self, PathSearch};
 use super::raw_paths::RawPaths;
+use crate::forward::linger::Until;
+
+/// The last stream id in the first `GOAWAY` of a graceful shutdown (RFC 9113, section 6.8).
+const ALL_STREAMS: [u8; 4] = i32::MAX.to_be_bytes();
 
 /// Error codes of `RST_STREAM` and `GOAWAY` (RFC 9113, section 7).
 const NO_ERROR: [u8; 4] = [0; 4];
@@ -27,8 +31,8 @@ pub(crate) struct Http2Inspector {
     held_head: Option<FrameHeader>,
     /// Later frames of these streams are trailers or resets, not rejections.
     answered: AnsweredStreams,
-    /// Whether the last `GOAWAY` that was sent reports no error.
-    is_graceful: bool,
+    /// How long to linger if the connection is closed now.
+    linger: Until,
 }
 
 /// The result of inspecting received bytes.
@@ -56,13 +60,12 @@ impl Http2Inspector {
             held: Vec::new(),
             held_head: None,
             answered: AnsweredStreams::default(),
-            is_graceful: false,
+            linger: Until::Delivered,
         }
     }
 
-    /// Whether the connection is closing without an error.
-    pub(crate) fn is_graceful(&self) -> bool {
-        self.is_graceful && self.guard.abuse().is_none()
+    pub(in crate::forward) fn linger_until(&self) -> Until {
+        if self.guard.abuse().is_some() { Until::ErrorRead } else { self.linger }
     }
 
     pub(crate) fn guard_mut(&mut self) -> &mut FloodGuard {
@@ -182,8 +185,9 @@ impl Http2Inspector {
 
     /// Inspects bytes sent to the client. Calls `refused` for each request that h2 rejects in them.
     pub(crate) fn sent(&mut self, bytes: &[u8], mut refused: impl FnMut(Refused)) {
-        let Self { guard, answered, is_graceful, .. } = self;
+        let Self { guard, answered, linger, .. } = self;
         guard.scan_sent(bytes, |head, payload| match head.kind {
+            frames::DATA => *linger = Until::Closed,
             frames::HEADERS => {
                 let is_head = answered.insert(head.stream);
                 // If a request's head is too long, h2 responds with a status only. All other
@@ -197,7 +201,12 @@ impl Http2Inspector {
             }
             frames::GOAWAY => {
                 let code = payload.get(4..8);
-                *is_graceful = code.is_none_or(|code| code == NO_ERROR);
+                if code.is_some_and(|code| code != NO_ERROR) {
+                    *linger = Until::ErrorRead;
+                } else if payload.starts_with(&ALL_STREAMS) {
+                    // h2 now awaits a ping's answer, which proves that all earlier data was read.
+                    *linger = Until::Delivered;
+                }
                 match code {
                     Some(code) if code == PROTOCOL_ERROR => refused(Refused::Malformed),
                     Some(code) if code == COMPRESSION_ERROR => refused(Refused::TooLong),

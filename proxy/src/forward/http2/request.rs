@@ -53,7 +53,7 @@ async fn serve(
     headers::trim_values(&mut head.headers);
     let (body, mut send_continue) = match data.filter(|data| !data.is_end_stream()) {
         Some(data) => {
-            let body = Upload { data, in_flight: InFlight::begin(&client.activity, true) };
+            let body = Upload { data, _in_flight: InFlight::begin(&client.activity, true) };
             Continue::wrap(body, &head.headers, client.forwarder.limits.headers)
         }
         None => (ClientBody::default(), Continue::default()),
@@ -107,7 +107,7 @@ async fn serve(
 struct Upload {
     data: RecvBody,
     /// Keeps the connection from being idle while the upload continues after its response.
-    in_flight: InFlight,
+    _in_flight: InFlight,
 }
 
 impl Body for Upload {
@@ -118,10 +118,7 @@ impl Body for Upload {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let frame = ready!(Pin::new(&mut self.data).poll_frame(cx));
-        // The client's connection is silent while the upstream reads the last window.
-        self.in_flight.activity().record_write();
-        Poll::Ready(frame).map_err(|error| BodyError::Stream(error.into()))
+        Pin::new(&mut self.data).poll_frame(cx).map_err(|error| BodyError::Stream(error.into()))
     }
 
     fn is_end_stream(&self) -> bool {

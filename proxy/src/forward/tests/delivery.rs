@@ -5,7 +5,7 @@ use tokio::time::sleep;
 
 use super::*;
 use crate::http::http2_frames::{
-    ACK, DATA, END_HEADERS, END_STREAM, HEADERS, PING, PREFACE, RST_STREAM, SETTINGS,
+    ACK, DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, PING, PREFACE, RST_STREAM, SETTINGS,
     WINDOW_UPDATE, write_frame,
 };
 use crate::log_capture::LogCapture;
@@ -104,6 +104,33 @@ fn neither_a_drain_nor_the_idle_timeout_resets_an_http2_client_that_reads() {
             task.await.unwrap();
         }
     });
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_does_not_wait_for_an_http2_client_that_has_read_everything() {
+    let test = async {
+        let proxy = proxy_for(1000, &Timeouts::default());
+        let (mut client, task) = proxy.connect(Protocol::Http2);
+        client.write_all(&http2_requests(&[1], &[1])).await.unwrap();
+        let start = tokio::time::Instant::now();
+        read_http2(&mut client, Duration::ZERO, || proxy.shutdown_handle.request()).await;
+        task.await.unwrap();
+        assert_eq!(start.elapsed().as_secs(), 0);
+    };
+    LocalSet::new().run_until(test).await;
+}
+
+/// The whole response fits into the pipe, and reading it takes longer than `timeouts.idle`.
+#[tokio::test(start_paused = true)]
+async fn a_closing_connection_stays_open_while_its_client_returns_credit() {
+    let test = async {
+        let proxy = proxy_for(60_000, &Timeouts::default());
+        let (mut client, _) = proxy.connect(Protocol::Http2);
+        let goaway = frame(GOAWAY, 0, 0, &[0; 8]);
+        client.write_all(&[http2_requests(&[1], &[1]), goaway].concat()).await.unwrap();
+        assert_eq!(read_http2(&mut client, Duration::from_secs(40), || {}).await.0, 60_000);
+    };
+    LocalSet::new().run_until(test).await;
 }
 
 #[test]

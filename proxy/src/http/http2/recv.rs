@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use crate::http::headers::content_length;
 use crate::http::http2_frames::{DATA, FrameHeader};
-use crate::pace::{MAX_WAITING_BYTES, MAX_WORKER_WAITING_BYTES, MIN_CHUNK};
+use crate::pace::{MIN_CHUNK, max_window_growth};
 
 /// The part of its window that the stream of a slow reader keeps.
 const MIN_STREAM_WINDOW: u32 = 64 * 1024;
@@ -143,7 +143,7 @@ impl State {
 
     fn set_growth(&mut self, bytes: usize) {
         let others = WORKER_GROWTH.get() - self.growth;
-        self.growth = bytes.min(MAX_WAITING_BYTES).min(MAX_WORKER_WAITING_BYTES - others);
+        self.growth = bytes.min(max_window_growth(others).max(self.growth));
         WORKER_GROWTH.set(others + self.growth);
     }
 }
@@ -203,8 +203,12 @@ impl Body for RecvBody {
             Poll::Ready(Some(data)) => {
                 let credit = *withheld + data.len() as u32;
                 let is_slow = *has_paused && *run < MIN_RUN;
-                *withheld =
-                    if is_slow { credit.min(state.stream_window - MIN_STREAM_WINDOW) } else { 0 };
+                *withheld = if is_slow {
+                    // A peer that got no credit at all would run into its write timeout.
+                    (*withheld + data.len() as u32 / 2).min(state.stream_window - MIN_STREAM_WINDOW)
+                } else {
+                    0
+                };
                 // This fails only if more is released than was received.
                 let _ = queue.stream.flow_control().release_capacity((credit - *withheld) as usize);
                 *remaining = remaining.map(|left| left.saturating_sub(data.len() as u64));
@@ -275,8 +279,14 @@ mod tests {
         let receiver = Receiver::new(MAX, 2 * MAX);
         let mut body = receiver.body(request.into_body(), &HeaderMap::new());
         for (pause, expected) in [(300, 1..=MIN_STREAM_WINDOW), (1, MAX / 2..=MAX)] {
-            for _ in 0..100 {
-                body.frame().await.unwrap().unwrap();
+            let mut read = 0;
+            while read < 3 << 20 {
+                let frame = body.frame().await.unwrap().unwrap();
+                read += frame.data_ref().unwrap().len();
+                assert!(
+                    pause == 1 || body.withheld as usize <= read / 2,
+                    "the peer gets no credit"
+                );
                 sleep(Duration::from_millis(pause)).await;
             }
             let mut queue = body.queue.borrow_mut();
