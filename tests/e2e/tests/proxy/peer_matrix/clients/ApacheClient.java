@@ -3,6 +3,7 @@ import java.util.concurrent.*;
 import javax.net.ssl.SSLContext;
 import org.apache.hc.client5.http.impl.async.HttpAsyncClients;
 import org.apache.hc.client5.http.impl.classic.HttpClients;
+import org.apache.hc.client5.http.impl.io.PoolingHttpClientConnectionManagerBuilder;
 import org.apache.hc.core5.http.*;
 import org.apache.hc.core5.http.io.entity.InputStreamEntity;
 import org.apache.hc.core5.http.io.support.ClassicRequestBuilder;
@@ -18,7 +19,8 @@ class ApacheClient extends Client {
     }
 
     static Sender classic() {
-        var client = HttpClients.custom().useSystemProperties().build();
+        var pool = PoolingHttpClientConnectionManagerBuilder.create().useSystemProperties().build();
+        var client = HttpClients.custom().setConnectionManager(pool).build();
         return (action, url, file, rate) -> {
             var request = ClassicRequestBuilder.create(action.equals("get") ? "GET" : "POST");
             if (!action.equals("get")) {

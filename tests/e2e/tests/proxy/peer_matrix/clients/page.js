@@ -26,7 +26,7 @@ async function exchange(action, url, file, rate) {
   const response = await fetch(url, options);
   const hex = await digest(response.body.getReader(), rate);
   const { nextHopProtocol, encodedBodySize, decodedBodySize } = await timingOf(url);
-  const coding = encodedBodySize < decodedBodySize ? " compressed" : "";
+  const coding = encodedBodySize === decodedBodySize ? "" : " compressed";
   return `${nextHopProtocol.replace(/^\D+/, "")} ${response.status} ${hex}${coding}`;
 }
 
