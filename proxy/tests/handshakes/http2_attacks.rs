@@ -109,6 +109,11 @@ fn a_request_that_is_cancelled_resets_its_upstream_connection() {
 fn rapid_reset_of_requests_that_are_being_answered() {
     let upstream = Upstream::start(Behavior::Silent);
     let proxy = forwarding_to(&upstream);
+    // On a busy machine, this client would barely exceed the default rate.
+    let mut config = proxy.config();
+    config.limits.http2_resets = 10;
+    proxy.reload(&config).unwrap();
+    let started = Instant::now();
     let mut attacker = RawClient::connect(&proxy, &[]);
     for n in (0..10_000).step_by(20) {
         let streams = (n..n + 20).map(|n| 2 * n + 1);
@@ -116,10 +121,12 @@ fn rapid_reset_of_requests_that_are_being_answered() {
         // The response to a PING arrives after the frames before it were processed.
         let sent = attacker.send(&[requests, frame(PING, 0, 0, &[0; 8])].concat());
         if sent.is_err() || !attacker.wait_for_frame(PING) {
-            assert!(n >= 200, "closed after {n} resets, but the burst limit is 200");
+            assert!(n > 20, "closed after {n} resets, but the burst limit is 20");
+            // The burst, the batch that exceeds it, and what the budget has regained meanwhile.
+            let allowed = 40 + 10 * (usize::try_from(started.elapsed().as_secs()).unwrap() + 1);
             proxy.wait_for_metric("hsm_proxy_http2_abuse_total{kind=\"resets\"} 1\n");
             proxy.wait_for_metric("hsm_proxy_connections 0\n");
-            assert!(upstream.connections() <= 400, "{}", upstream.connections());
+            assert!(upstream.connections() <= allowed, "{}", upstream.connections());
             return;
         }
         attacker.send(&streams.flat_map(reset).collect::<Vec<_>>()).unwrap();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::address;
 use crate::stack::Stack;
-use crate::{Program, binary, run};
+use crate::{Program, binary, run, wait};
 
 const CERTIFICATE: &str = "localhost.pem";
 
@@ -34,7 +34,10 @@ impl ProxyProcess {
     /// If it isn't ready in time.
     pub fn start(stack: &Stack, directory: &Path, to: &str) -> Self {
         let [address] = address::free();
-        Self::start_with_command(Command::new(binary("hsm-proxy")), address, stack, directory, to)
+        let command = Command::new(binary("hsm-proxy"));
+        let proxy = Self::start_with_command(command, address, stack, directory, to);
+        proxy.await_login(stack);
+        proxy
     }
 
     /// Like [`Self::start`], with a custom command to which the arguments are appended.
@@ -67,6 +70,7 @@ impl ProxyProcess {
     ) -> Self {
         let [address] = address::free();
         let text = change(configuration(stack, &directory.join(CERTIFICATE), address, to), address);
+        let text = with_time_to_log_in(&text);
         Self::run(Command::new(binary("hsm-proxy")), address, stack, directory, &text)
     }
 
@@ -103,6 +107,15 @@ impl ProxyProcess {
         };
         assert_eq!(proxy.next_message(), "READY=1");
         proxy
+    }
+
+    /// Waits until a handshake succeeds. On a busy machine, the first ones can time out while the
+    /// proxy logs in.
+    pub fn await_login(&self, stack: &Stack) {
+        let mut client = Command::new(binary("hsm-loadtest"));
+        client.args(["handshakes", "--count", "1", "--connect", &self.address.to_string()]);
+        client.arg("--ca").arg(stack.ca());
+        wait::eventually("the proxy signs", || run(&mut client).code == Some(0));
     }
 
     /// Returns the original process, which may have been replaced by an upgrade.
@@ -170,6 +183,13 @@ pub fn configuration(stack: &Stack, certificate: &Path, address: SocketAddr, to:
         state = stack.state_dir().display(),
         cert = certificate.display(),
     )
+}
+
+/// Raises `timeouts.sign` to just below the handshake timeout, unless `[timeouts]` is present.
+/// It also limits how long the first handshake and `check` wait for a login on a busy machine.
+pub fn with_time_to_log_in(configuration: &str) -> String {
+    let line = if configuration.contains("[timeouts]") { "" } else { "timeouts.sign = '9s'\n" };
+    format!("{line}{configuration}")
 }
 
 /// Replaces a file atomically.

@@ -81,14 +81,7 @@ impl StandaloneProxy {
 
     /// Returns the body of a page of the admin listener.
     pub fn page(&self, path: &str) -> String {
-        let mut stream = TcpStream::connect(self.admin).expect("the admin listener");
-        stream.set_read_timeout(Some(wait::DEFAULT_TIMEOUT)).expect("a socket");
-        let request =
-            format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).expect("an open connection");
-        let mut response = String::new();
-        stream.read_to_string(&mut response).expect("a response");
-        response.split_once("\r\n\r\n").expect("a response").1.to_owned()
+        admin_page(self.admin, path)
     }
 
     /// Makes a full handshake and one request. The connection stays open.
@@ -153,4 +146,14 @@ impl SiteConnection {
             false => Err(io::Error::other(String::from_utf8_lossy(&head).into_owned())),
         }
     }
+}
+
+pub(crate) fn admin_page(admin: SocketAddr, path: &str) -> String {
+    let mut stream = TcpStream::connect(admin).expect("the admin listener");
+    stream.set_read_timeout(Some(wait::DEFAULT_TIMEOUT)).expect("a socket");
+    let request = format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).expect("an open connection");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).expect("a response");
+    response.split_once("\r\n\r\n").expect("a response").1.to_owned()
 }

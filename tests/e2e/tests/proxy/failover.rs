@@ -248,6 +248,7 @@ fn a_proxy_that_starts_before_its_engines_serves_when_they_come() {
         "[proxy]\nlisten = [\"{address}\"]\n[hsm]\n\
          engines = [\"{run}/engine-0.sock\", \"{run}/engine-1.sock\"]\n\
          user = \"web\"\npassword-file = \"{state}/secrets/web-password\"\n\
+         [timeouts]\nsign = '50s'\nhandshake = '60s'\n\
          [[site]]\nhost = \"localhost\"\ncert = \"{state}/localhost.pem\"\nto = \"{to}\"\n",
         run = state.join("run").display(),
         state = state.display(),
@@ -266,7 +267,7 @@ fn a_proxy_that_starts_before_its_engines_serves_when_they_come() {
             .stdin(Stdio::null()),
     );
     let url = format!("https://localhost:{}/", address.port());
-    wait::until("a handshake succeeds", Duration::from_secs(20), || {
+    wait::until("a handshake succeeds", wait::DEFAULT_TIMEOUT, || {
         let response = run(Command::new(&curl)
             .args(["--silent", "--max-time", "10", "--noproxy", "*", "--cacert"])
             .arg(state.join("ca.pem"))

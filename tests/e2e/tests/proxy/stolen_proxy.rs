@@ -220,8 +220,8 @@ fn serve(
 ) -> (hsm_e2e::Program, SocketAddr) {
     let [address] = address::free();
     let file = directory.join("second.toml");
-    std::fs::write(&file, configuration(stack, &key.certificate, address, "http://127.0.0.1:9"))
-        .unwrap();
+    let text = configuration(stack, &key.certificate, address, "http://127.0.0.1:9");
+    std::fs::write(&file, hsm_e2e::front::with_time_to_log_in(&text)).unwrap();
     let proxy = hsm_e2e::Program::start(
         Command::new(binary("hsm-proxy")).arg("run").arg("--config").arg(&file),
     );

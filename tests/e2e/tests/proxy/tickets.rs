@@ -29,7 +29,7 @@ fn start(stack: &Stack, directory: &Path, name: &str, tls: &str) -> Proxy {
         stack.state_dir().join("localhost.pem"),
     );
     let file = directory.join(format!("{name}.toml"));
-    fs::write(&file, configuration).unwrap();
+    fs::write(&file, hsm_e2e::front::with_time_to_log_in(&configuration)).unwrap();
     let mut command = Command::new(binary("hsm-proxy"));
     command
         .args(["run", "--config"])

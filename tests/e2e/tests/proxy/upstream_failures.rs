@@ -53,8 +53,9 @@ fn the_log_says_what_the_upstream_did() {
         let mut command = Command::new(binary("hsm-proxy"));
         command.stderr(File::create(&log).unwrap());
         let [address] = address::free();
-        let _proxy =
+        let proxy =
             ProxyProcess::start_with_command(command, address, &stack, directory.path(), &to);
+        proxy.await_login(&stack);
         let url = format!("https://localhost:{}/[1-{}]", address.port(), cases.len());
         run(stack.curl(&curl).args(["--data", body, &url]));
         for (_, reason) in cases {

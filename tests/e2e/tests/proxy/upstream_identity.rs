@@ -50,7 +50,7 @@ fn check_reports_a_server_that_refuses_the_client_certificate() {
             dir.join("client.crt")
         );
         let file = dir.join("proxy.toml");
-        replace(&file, text);
+        replace(&file, hsm_e2e::front::with_time_to_log_in(&text));
         let report = run(Command::new(binary("hsm-proxy")).args(["check", "--config"]).arg(file));
         let reason = report.stdout.lines().find_map(|line| line.split("can't be reached: ").nth(1));
         assert_eq!(reason.and_then(|it| it.split("; ").next()), expected, "{report:?}");

@@ -28,6 +28,7 @@ impl Guarded {
         let [address] = address::free();
         let to = "respond:200";
         let proxy = ProxyProcess::start_with_command(command, address, &stack, directory, to);
+        proxy.await_login(&stack);
         let files = ["a", "b"].map(|name| directory.join(name));
         let mut text = configuration(&stack, &proxy.certificate, address, to);
         for (path, file) in ["/a", "/b"].iter().zip(&files) {
