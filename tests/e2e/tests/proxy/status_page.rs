@@ -168,6 +168,12 @@ fn a_browser_shows_engines_that_do_not_answer() {
     let stack = Stack::start();
     let url = status_url(&stack);
     handshake(&stack, &curl);
+    // While its PID file is locked, a frozen engine is not replaced, however slow the browser is.
+    let _locks = [0, 1].map(|engine| {
+        let file = std::fs::File::open(stack.engine_socket(engine).with_extension("pid")).unwrap();
+        file.lock().unwrap();
+        file
+    });
     let mut frozen = Thaw(vec![stack.signal_engine(0, Signal::STOP)]);
     // The proxy also pings engines that get no requests, but not at once.
     wait::until("one engine is down", Duration::from_secs(60), || {
