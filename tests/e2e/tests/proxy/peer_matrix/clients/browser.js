@@ -59,8 +59,9 @@ const server = http.createServer(async (request, response) => {
     createInterface(process.stdin).on("line", (line) => response.write(`data: ${line}\n\n`));
     console.log("ready");
   } else if (request.url === "/") {
+    const script = fs.readFileSync(`${__dirname}/page.js`);
     response.setHeader("content-type", "text/html");
-    response.end(`<!doctype html><body><script>${fs.readFileSync(`${__dirname}/page.js`)}</script>`);
+    response.end(`<!doctype html><body><script>${script}</script>`);
   } else {
     fs.readFile(`.${request.url}`, (_, content) => response.end(content));
   }

@@ -43,6 +43,8 @@ async function handle(request, response) {
   await pipeline(paced(fs.createReadStream(file), 0, gate), response);
 }
 
+// Longer than the proxy's idle timeout, so that no POST races with the close of its connection.
+const options = { keepAliveTimeout: 75_000 };
 require(process.env.VERSION === "2" ? "http2" : "http")
-  .createServer((request, response) => handle(request, response).catch(console.error))
+  .createServer(options, (request, response) => handle(request, response).catch(console.error))
   .listen(process.env.PORT, "0.0.0.0", () => console.log("ready"));
