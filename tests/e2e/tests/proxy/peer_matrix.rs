@@ -1,6 +1,6 @@
 //! The peer matrix: transfers between real HTTP clients and upstreams, through the proxy.
 //!
-//! `peer_matrix/table.toml` defines the cells, and `docs/internals/testing.md` says how to select them.
+//! `peer_matrix/table.toml` defines the cells. `docs/internals/testing.md` says how to select them.
 
 mod bodies;
 mod driver;
