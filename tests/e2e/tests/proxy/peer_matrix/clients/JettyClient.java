@@ -1,4 +1,4 @@
-import java.io.FileInputStream;
+import java.io.*;
 import java.nio.file.Files;
 import java.util.concurrent.TimeUnit;
 import org.eclipse.jetty.client.HttpClient;
@@ -25,6 +25,14 @@ class JettyClient extends Client {
                     : new BytesContentProvider(Files.readAllBytes(file.toPath())));
             }
             if (action.equals("expect")) request.header("Expect", "100-continue");
+            // After GOAWAY, Jetty may discard the unread end of an InputStream, also with Caddy.
+            if (rate == 0) {
+                var buffered = new FutureResponseListener(request, Integer.MAX_VALUE);
+                request.send(buffered);
+                var response = buffered.get();
+                var digest = digest(new ByteArrayInputStream(response.getContent()), 0);
+                return new Reply(response.getVersion(), response.getStatus(), digest);
+            }
             var listener = new InputStreamResponseListener();
             request.send(listener);
             var head = listener.get(1, TimeUnit.HOURS);
