@@ -33,7 +33,7 @@ use tracing::warn;
 pub(crate) use body::{FileBody, FileStream};
 pub(crate) use cache::FileCache;
 pub(crate) use empty::RequiredRoots;
-pub(crate) use exposed::ExposedFiles;
+pub(crate) use exposed::{ExposedFiles, private_files};
 use lookup::{Directory, LookupError, Representation};
 use root::IoMode;
 

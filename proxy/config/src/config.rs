@@ -188,6 +188,10 @@ pub struct Config {
     /// The included files that were not empty.
     #[serde(skip)]
     pub included_files: Vec<PathBuf>,
+    /// The private files that were named before `hsm-proxy dev` replaced settings.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub replaced_private_files: BTreeSet<PathBuf>,
 }
 
 impl Config {

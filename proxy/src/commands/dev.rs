@@ -74,8 +74,7 @@ pub(crate) fn run(options: &DevOptions) -> Result<(), DevError> {
     let certificate = provision::provision(&state, engines.sockets())?;
 
     let watched = WatchedConfig::new(instance.file());
-    let Loaded { config, replaced, .. } = instance.load()?;
-    instance.save()?;
+    let Loaded { config, replaced, .. } = instance.load_to_serve()?;
     let address = instance.address();
     let watched = watched.with_loader(instance.reload_name(), reloader(instance, replaced.clone()));
     let keys =
@@ -95,8 +94,13 @@ pub(crate) fn run(options: &DevOptions) -> Result<(), DevError> {
         engines: &engines,
         certificate: &certificate,
     };
+    let wait_for_login = proxy.login_waiter();
     let result = proxy.run(|| {
         engines.drain_on_exit();
+        // Scripts send a request, or kill an engine, as soon as they read "ready".
+        if let Err(error) = wait_for_login() {
+            tracing::warn!(%error, "not logged in to all engines yet, so handshakes may fail");
+        }
         banner.print();
     });
     result.map_err(DevError::proxy).and(engines.stop())
@@ -108,8 +112,7 @@ fn reloader(
     mut reported: Vec<String>,
 ) -> impl FnMut() -> Result<Config, Box<dyn std::error::Error>> {
     move || {
-        let Loaded { config, replaced, .. } = instance.load()?;
-        instance.save()?;
+        let Loaded { config, replaced, .. } = instance.load_to_serve()?;
         for line in replaced.iter().filter(|line| !reported.contains(line)) {
             tracing::info!("replaced {line}");
         }

@@ -29,11 +29,12 @@ pub(super) enum Target {
 pub(super) enum TargetError {
     #[error(
         "this could mean the `hsm-proxy dev` that runs here, or the production proxy of {}, so \
-         nothing was done. For dev, pass --state-dir {DEFAULT_STATE_DIR} and no --config; for \
-         production, run the command in another directory",
-        .0.display()
+         nothing was done. For dev, pass --state-dir {} and no --config; for production, run the \
+         command outside that project",
+        .0.display(),
+        .1.display()
     )]
-    Ambiguous(PathBuf),
+    Ambiguous(PathBuf, PathBuf),
     #[error("{0}; name a file with --config, or a running `hsm-proxy dev` with --state-dir")]
     NoDefault(ConfigError),
     #[error("`hsm-proxy dev` does not use ACME: its certificates come from its local CA")]
@@ -50,28 +51,28 @@ impl Selection {
     /// Returns the proxy for a command that contacts it, its engines or its CA.
     pub(super) fn target(&self) -> Result<Target, TargetError> {
         if let Some(file) = &self.config
-            && let Ok(instance) = Instance::find(Path::new(DEFAULT_STATE_DIR))
+            && let Some(state_dir) = running_state_dir()
+            && let Ok(instance) = Instance::find(&state_dir)
             && let Ok(served) = instance.file().canonicalize()
             && file.canonicalize().is_ok_and(|file| file == served)
         {
-            return Err(TargetError::Ambiguous(file.clone()));
+            return Err(TargetError::Ambiguous(file.clone(), state_dir));
         }
         self.offline_target()
     }
 
     /// Returns the proxy for a command that only reads files, for which `--config` is unambiguous.
     pub(super) fn offline_target(&self) -> Result<Target, TargetError> {
-        let state_dir = match &self.state_dir {
-            Some(directory) => directory,
-            None if self.config.is_some() || !dev::is_running(Path::new(DEFAULT_STATE_DIR)) => {
-                return Ok(self.file_target());
-            }
-            None if may_have_default_config() => {
-                return Err(TargetError::Ambiguous(DEFAULT_CONFIG.into()));
-            }
-            None => Path::new(DEFAULT_STATE_DIR),
-        };
-        Ok(Target::Dev(Box::new(Instance::find(state_dir)?)))
+        let state_dir =
+            match (&self.state_dir, running_state_dir().filter(|_| self.config.is_none())) {
+                (Some(directory), _) => directory.clone(),
+                (None, None) => return Ok(self.file_target()),
+                (None, Some(found)) if may_have_default_config() => {
+                    return Err(TargetError::Ambiguous(DEFAULT_CONFIG.into(), found));
+                }
+                (None, Some(found)) => found,
+            };
+        Ok(Target::Dev(Box::new(Instance::find(&state_dir)?)))
     }
 
     /// Returns the proxy of the configuration file, whether or not `dev` runs.
@@ -130,6 +131,14 @@ impl Target {
             Self::Dev(instance) => Ok(instance.read().map(|it| (it.config, it.places))?),
         }
     }
+}
+
+/// Returns the default state directory of a `dev` that runs in the working directory or above it.
+fn running_state_dir() -> Option<PathBuf> {
+    let depth = std::env::current_dir().map_or(1, |directory| directory.components().count());
+    (0..depth)
+        .map(|up| Path::new(&"../".repeat(up)).join(DEFAULT_STATE_DIR))
+        .find(|it| dev::is_running(it))
 }
 
 fn config_error(file: &Path, error: ConfigError) -> TargetError {

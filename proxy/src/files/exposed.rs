@@ -20,6 +20,8 @@ use crate::file_io;
 #[derive(Default)]
 pub(crate) struct ExposedFiles {
     by_root: HashMap<PathBuf, Arc<Blocklist>>,
+    /// The files, as the configuration names them.
+    files: HashSet<PathBuf>,
     pub(super) warnings: Vec<String>,
 }
 
@@ -43,6 +45,7 @@ impl ExposedFiles {
         }
         let dotfile_roots = LazyCell::new(|| with_dotfiles(config));
         let mut by_root = HashMap::<_, Blocklist>::new();
+        let mut files = HashSet::new();
         let mut warnings = Vec::new();
         for (file, target) in resolve(private_files(config).into_iter().collect()) {
             let mut serving = None;
@@ -53,6 +56,7 @@ impl ExposedFiles {
                 for root in roots.filter(|root| !is_dotfile || dotfile_roots.contains(*root)) {
                     let blocklist = by_root.entry(root.clone()).or_default();
                     blocklist.paths.insert(below.as_os_str().to_ascii_lowercase());
+                    files.insert(file.clone());
                     serving.get_or_insert(root);
                 }
             }
@@ -66,7 +70,12 @@ impl ExposedFiles {
             }));
         }
         let by_root = by_root.into_iter().map(|(root, list)| (root, Arc::new(list))).collect();
-        Self { by_root, warnings }
+        Self { by_root, files, warnings }
+    }
+
+    /// Whether a root would serve this private file, if it were not blocked.
+    pub(crate) fn contains(&self, file: &Path) -> bool {
+        self.files.contains(file)
     }
 
     pub(super) fn blocklist(&self, root: &Path) -> Option<Arc<Blocklist>> {
@@ -85,7 +94,7 @@ impl Blocklist {
 }
 
 /// Returns the configuration files, and the files that they name which may contain secrets.
-fn private_files(config: &Config) -> BTreeSet<PathBuf> {
+pub(crate) fn private_files(config: &Config) -> BTreeSet<PathBuf> {
     let Config { file, hsm, acme, traces, .. } = config;
     let password = hsm.password_file.clone().or_else(password_credential);
     let global = [
@@ -99,6 +108,7 @@ fn private_files(config: &Config) -> BTreeSet<PathBuf> {
     let of_sites =
         config.sites.iter().flat_map(|site| [&site.acme.dns_program, &site.acme.eab_key_file]);
     let others = config.password_files().chain(&config.included_files);
+    let others = others.chain(&config.replaced_private_files);
     global.into_iter().chain(of_sites).flatten().chain(others).cloned().collect()
 }
 

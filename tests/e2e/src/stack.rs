@@ -10,8 +10,7 @@ use std::time::Duration;
 use hsm_hosts::engines::{EngineDirectory, Replica};
 use rustix::process::Signal;
 
-use crate::standalone_proxy::admin_page;
-use crate::{Program, binary, wait};
+use crate::{Program, binary};
 
 /// How to start the stack.
 #[derive(Debug, Default)]
@@ -80,7 +79,6 @@ impl Stack {
             })
             .map(|port| SocketAddr::from(([127, 0, 0, 1], port)))
             .unwrap_or_else(|| panic!("no URL in the greeting:\n{banner}"));
-        await_login(&banner);
         Self { proxy, state_dir, address, banner, _temporary: temporary }
     }
 
@@ -187,15 +185,4 @@ fn read_banner(proxy: &mut Program) -> String {
             Err(_) => panic!("hsm-proxy dev is not ready; its output:\n{text}"),
         }
     }
-}
-
-/// The proxy listens before it has logged in. Engines hash passwords at a low priority, so on a
-/// busy machine that can take longer than a handshake waits.
-fn await_login(banner: &str) {
-    let status = banner.lines().find_map(|line| line.strip_prefix("  status"));
-    let admin = status.and_then(|line| line.split('/').nth(2)?.parse().ok());
-    let admin = admin.unwrap_or_else(|| panic!("no status page in the greeting:\n{banner}"));
-    wait::until("the proxy has logged in", wait::DEFAULT_TIMEOUT, || {
-        admin_page(admin, "/readyz").contains("\"up\":true").then_some(())
-    });
 }

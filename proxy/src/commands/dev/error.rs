@@ -15,6 +15,13 @@ pub(crate) enum DevError {
     /// The hosts of a site don't fit into one certificate.
     #[error("can't issue one certificate for the hosts of {site}: {source}; split the site")]
     Hosts { site: String, source: hsm_certs::InvalidCertificateName },
+    /// A site or route would serve the state directory.
+    #[error(
+        "a `files:` directory would serve the keys and passwords in {}; choose a --state-dir \
+         outside it",
+        .0.display()
+    )]
+    StateExposed(PathBuf),
     /// Another command was given a state directory that is not in use.
     #[error("no `hsm-proxy dev` of this user runs with the state directory {}", .0.display())]
     NotRunning(PathBuf),

@@ -13,12 +13,13 @@ use super::DevOptions;
 use super::error::DevError;
 use super::listeners::Listeners;
 use super::overrides;
-use super::provision::LocalCertificates;
+use super::provision::{LocalCertificates, WEB_USER};
 use super::state::StateDir;
 use crate::config::{
     Config, Destination, HostPattern, Places, SiteSettings, UpstreamName, UpstreamSettings,
     UpstreamUrl,
 };
+use crate::files::{ExposedFiles, private_files};
 
 /// Idle timeout for connections to the built-in page.
 const PAGE_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -82,7 +83,7 @@ impl Instance {
     }
 
     /// Writes the record, unless it is unchanged: without `--config`, that would cause a reload.
-    pub(super) fn save(&self) -> Result<(), DevError> {
+    fn save(&self) -> Result<(), DevError> {
         let path = self.state.record();
         let json = serde_json::to_vec(&self.record).map_err(DevError::proxy)?;
         if keycore_files::read(&path, MAX_CONFIG_FILE).is_ok_and(|stored| *stored == *json) {
@@ -116,6 +117,17 @@ impl Instance {
         std::env::set_current_dir(directory).map_err(|source| DevError::io(directory, source))
     }
 
+    /// Like [`Self::load`], for `dev` itself. Also records the addresses of new listeners.
+    pub(super) fn load_to_serve(&mut self) -> Result<Loaded, DevError> {
+        let loaded = self.load()?;
+        // The proxy would withhold its own password, but not the store or the other secrets.
+        if ExposedFiles::new(&loaded.config).contains(&self.state.password_file(WEB_USER)) {
+            return Err(DevError::StateExposed(self.state.root().to_owned()));
+        }
+        self.save()?;
+        Ok(loaded)
+    }
+
     /// Like [`Self::read`], and also issues the certificates of new hosts.
     pub(crate) fn load(&mut self) -> Result<Loaded, DevError> {
         let loaded = self.read()?;
@@ -131,6 +143,7 @@ impl Instance {
         let mut certificates = LocalCertificates::new(&self.state)?;
         let (mut config, places) = match &self.record.config {
             Some(file) => Config::load_adapted(Path::new(file), |config| {
+                config.replaced_private_files = private_files(config);
                 replaced = self.record.listeners.replace(config)?;
                 replaced.extend(overrides::certificates(config, &mut certificates)?);
                 replaced.extend(overrides::services(config));

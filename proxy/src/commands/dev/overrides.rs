@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::mem::take;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -60,7 +60,15 @@ pub(super) fn services(config: &mut Config) -> Vec<String> {
         config.traces = TraceSettings::default();
     }
     config.limits.share_with.clear();
+    // Local clients connect directly, and send no PROXY header.
+    let loopback = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
+    let balancers = &mut config.proxy.accept_proxy_protocol_from;
+    let has_local_balancer = balancers.iter().any(|it| loopback.iter().any(|&ip| it.contains(ip)));
+    if has_local_balancer {
+        balancers.clear();
+    }
     let services = [
+        ("accept-proxy-protocol-from", has_local_balancer),
         ("[acme]", take(&mut config.acme) != AcmeSettings::default()),
         ("[control]", config.control.take().is_some()),
         ("limits.share-listen", config.limits.share_listen.take().is_some()),

@@ -11,6 +11,7 @@ use keycore_files::MAX_STATE_FILE;
 use rustix::fs::{FlockOperation, OFlags, flock};
 use zeroize::Zeroizing;
 
+use super::DEFAULT_STATE_DIR;
 use super::error::DevError;
 
 /// Longest path of a Unix socket, in bytes (`unix(7)`).
@@ -19,6 +20,10 @@ const MAX_SOCKET_PATH: usize = 107;
 /// Locked while `dev` runs. Other commands test it instead of `dev.lock`, where they would make a
 /// starting `dev` fail.
 const RUNNING_LOCK: &str = "run/running.lock";
+
+/// The entries of a state directory, without their extensions. `cargo xtask dev` adds `kms`.
+const OWN_NAMES: [&str; 8] =
+    ["ca", "certificates", "engine", "kms", "localhost", "logs", "run", "secrets"];
 
 /// The state directory of `dev`, accessible only to its owner.
 #[derive(Clone)]
@@ -64,12 +69,16 @@ impl StateDir {
         Ok(())
     }
 
-    /// Keeps `git add` from staging the CA's key and the secrets. If the directory is a repository
-    /// or has the user's own `.gitignore`, only the subdirectories are hidden.
+    /// Keeps `git add` from staging the CA's key and the secrets. If the directory also has the
+    /// user's own files or `.gitignore`, only the subdirectories are hidden.
     fn hide_from_git(&self) -> Result<(), DevError> {
         const EVERYTHING: &str = "*\n";
         let file = self.root.join(".gitignore");
-        if !file.exists() && !self.root.join(".git").exists() {
+        let entries = fs::read_dir(&self.root).map_err(|it| DevError::io(&self.root, it))?;
+        let has_only_state = entries.flatten().all(|entry| {
+            entry.path().file_stem().is_some_and(|stem| OWN_NAMES.iter().any(|&it| stem == it))
+        });
+        if !file.exists() && (has_only_state || self.root.ends_with(DEFAULT_STATE_DIR)) {
             return self.write(&file, EVERYTHING.as_bytes(), 0o644);
         }
         if keycore_files::read_to_string(&file, MAX_STATE_FILE).is_ok_and(|it| it == EVERYTHING) {
@@ -245,6 +254,17 @@ mod tests {
         assert_eq!(*state.secret(&path).unwrap(), *first);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::metadata(state.root()).unwrap().permissions().mode() & 0o777, 0o700);
+    }
+
+    #[test]
+    fn the_users_own_files_are_not_hidden_from_git() {
+        for (name, is_state) in [("engine.log", true), ("main.py", false), (".git", false)] {
+            let directory = tempfile::tempdir().unwrap();
+            fs::write(directory.path().join(name), "").unwrap();
+            let state = StateDir::open(directory.path()).unwrap();
+            assert_eq!(state.root().join(".gitignore").exists(), is_state, "{name}");
+            assert_ne!(state.root().join("secrets/.gitignore").exists(), is_state, "{name}");
+        }
     }
 
     #[test]

@@ -29,7 +29,7 @@ use crate::process::upgrade::{Attempt, Predecessor, Program, pid1};
 use crate::shutdown::{Shutdown, ShutdownHandle};
 use crate::worker::{self, Shared};
 
-/// How long a new process waits for a reachable engine during an upgrade.
+/// How long a new process waits for a reachable engine during an upgrade, or in `dev`.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The interval for polling the workers' status.
@@ -88,6 +88,26 @@ impl Proxy {
     /// [`RunError`] if a worker can't start or fails.
     pub fn run_until(self, shutdown: &Shutdown) -> Result<(), RunError> {
         self.start(shutdown, true)?.workers.join()
+    }
+
+    /// Returns a function that blocks until the workers have logged in to all engines that they
+    /// need. Call it once they run, and outside a runtime.
+    pub(crate) fn login_waiter(&self) -> impl FnOnce() -> io::Result<()> + use<> {
+        let shared = Arc::clone(&self.shared);
+        let logged_in = async move {
+            loop {
+                let status = shared.engine_status.all().await;
+                if status.unresponsive_workers == 0 && status.signers.iter().all(|it| it.up) {
+                    break;
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        move || {
+            let runtime = crate::runtime::new("blocking")?;
+            let waited = runtime.block_on(async { timeout(READY_TIMEOUT, logged_in).await });
+            waited.map_err(io::Error::from)
+        }
     }
 
     fn start(self, shutdown: &Shutdown, listen: bool) -> Result<Running, RunError> {

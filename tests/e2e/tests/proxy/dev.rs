@@ -145,6 +145,8 @@ fn a_production_file_is_served_locally_and_reloaded() {
         let output = run(proxy(project, line).args(["--config", "./proxy.toml"]));
         assert_has(&output.stderr, "nothing was done");
     }
+    let below = run(&mut proxy(&project.join(".hsm-dev"), "reload --config ../proxy.toml"));
+    assert_has(&below.stderr, "--state-dir ../.hsm-dev");
     let elsewhere = run(proxy(Path::new("/"), "reload --config").arg(project.join("proxy.toml")));
     assert_has(&elsewhere.stderr, "no proxy of this user runs");
 
@@ -163,9 +165,32 @@ fn a_production_file_is_served_locally_and_reloaded() {
 }
 
 #[test]
+fn a_site_with_the_projects_files_serves_no_secrets() {
+    let project = tempfile::tempdir().unwrap();
+    let project = project.path();
+    let text = format!(
+        "[hsm]\npassword-file = 'password'\n\
+         [[site]]\nhost = 'a.test'\ncert = 'a.pem'\nto = 'files:{}'\n",
+        project.display()
+    );
+    fs::write(project.join("proxy.toml"), &text).unwrap();
+    fs::write(project.join("password"), "of production").unwrap();
+    fs::write(project.join("page"), "for everyone").unwrap();
+    let dev = Dev::start(project, WITH_CONFIG);
+    assert_has(&dev.curl("https://a.test/page"), "for everyone");
+    assert_has(&dev.curl("https://a.test/password"), "HTTP/2 404");
+
+    fs::write(project.join("proxy.toml"), text + "dotfiles = true\n").unwrap();
+    assert_has(&dev.command("reload").stderr, "choose a --state-dir outside it");
+    assert_has(&dev.curl("https://a.test/.hsm-dev/secrets/unseal"), "HTTP/2 404");
+}
+
+#[test]
 fn the_commands_work_without_a_configuration_until_the_terminal_closes() {
     let project = tempfile::tempdir().unwrap();
     let mut dev = Dev::start(project.path(), "--listen 127.0.0.2:0");
+    let problem = dev.command("ready").stderr;
+    assert!(!problem.contains("no engine is usable"), "{problem}");
     for line in ["check", "reload", "certificates", "explain https://localhost/"] {
         dev.command(line).success();
     }
