@@ -48,6 +48,10 @@ const GOAWAY_DELAY: Duration = Duration::from_millis(100);
 /// The upper limit of that wait, including the round trips.
 const MAX_GOAWAY_DELAY: Duration = Duration::from_secs(2);
 
+/// How long a client may take to read a small response that it has acknowledged. If the connection
+/// is closed earlier, Chromium discards the response and repeats its request, even a POST.
+const READING_TIME: Duration = Duration::from_secs(5);
+
 /// State shared by the tasks of one connection.
 struct Shared {
     client: Rc<Client>,
@@ -56,6 +60,8 @@ struct Shared {
     field_sections: FieldSectionBudget,
     /// One bit per type of unidirectional stream that the client may open only once.
     opened_stream_types: Cell<u8>,
+    /// Whether a response was so large that the client may read it long after acknowledging it.
+    has_large_response: Cell<bool>,
     /// Why the proxy closed the connection.
     failure: OnceCell<Error>,
 }
@@ -71,6 +77,7 @@ impl NewConnection {
             guard: RefCell::new(StreamGuard::new(resets)),
             field_sections: FieldSectionBudget::default(),
             opened_stream_types: Cell::new(0),
+            has_large_response: Cell::new(false),
             failure: OnceCell::new(),
         });
         let closing = Notify::new();
@@ -107,7 +114,7 @@ enum Phase {
     /// A second `GOAWAY` has named the first unserved stream. The client may retry those requests
     /// elsewhere.
     FinalGoaway,
-    /// The client has had time to read the second `GOAWAY`.
+    /// The client has had time to read the second `GOAWAY` and the last response.
     Done,
 }
 
@@ -128,7 +135,9 @@ async fn accept(shared: &Rc<Shared>, closing: &Notify) -> Result<(), Error> {
     let mut ping = pin!(sleep(keep_alive));
     let mut pause = pin!(sleep(Duration::ZERO));
     let mut closed = pin!(closing.notified());
-    while phase != Phase::Done || !requests.is_empty() {
+    let reading_time = READING_TIME.min(shared.client.forwarder.timeouts.drain / 2);
+    // After a large response, the close is left to the client, or to the connection's timeouts.
+    while phase != Phase::Done || shared.has_large_response.get() {
         let next_phase = tokio::select! {
             biased;
             accepted = poll_fn(|cx| quic.poll_accept_bi(cx)) => {
@@ -171,8 +180,17 @@ async fn accept(shared: &Rc<Shared>, closing: &Notify) -> Result<(), Error> {
                 continue;
             }
             () = closed.as_mut(), if phase == Phase::Open => Phase::FirstGoaway,
-            () = pause.as_mut(), if matches!(phase, Phase::FirstGoaway | Phase::FinalGoaway) => {
-                if phase == Phase::FirstGoaway { Phase::FinalGoaway } else { Phase::Done }
+            () = pause.as_mut(), if phase == Phase::FirstGoaway
+                || (phase == Phase::FinalGoaway && requests.is_empty()) =>
+            {
+                match shared.client.activity.idle_since() {
+                    _ if phase == Phase::FirstGoaway => Phase::FinalGoaway,
+                    Some(since) if since.elapsed() < reading_time => {
+                        pause.as_mut().reset(since + reading_time);
+                        continue;
+                    }
+                    _ => Phase::Done,
+                }
             }
         };
         phase = next_phase;

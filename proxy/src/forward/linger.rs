@@ -20,6 +20,10 @@ use crate::peers::send_queue::SendQueue;
 /// How long to wait for input from a client that may still be sending.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long an HTTP/2 client may take to process a delivered response before it gets the FIN. Jetty
+/// fails the streams that it has not completed by then.
+const PROCESSING_TIME: Duration = Duration::from_secs(1);
+
 /// How many bytes from an HTTP/2 client can prolong the wait. This gives it time to read without
 /// letting a flood continue.
 const MAX_HTTP2_BYTES: usize = 256 * 1024;
@@ -27,7 +31,7 @@ const MAX_HTTP2_BYTES: usize = 256 * 1024;
 /// The maximum number of reads before yielding to other connections.
 const MAX_READS_PER_POLL: usize = 16;
 
-/// The state of a connection whose write side is shut down.
+/// The state of a connection that has written all its responses.
 pub(super) struct Linger {
     until: Until,
     discarded: usize,
@@ -43,6 +47,8 @@ pub(super) enum Until {
     Delivered,
     /// In addition, it has stopped sending. Many clients read only after their upload.
     Silent,
+    /// [`PROCESSING_TIME`] has passed since the delivery.
+    Processed,
     /// None, because an HTTP/2 client sends frames for as long as it reads.
     Closed,
     /// The client has had time to read the error for which its HTTP/2 connection was closed.
@@ -54,7 +60,7 @@ impl Linger {
         Self { until, discarded: 0, deadline: Instant::now() + LINGER_TIMEOUT, timer: None }
     }
 
-    /// Ready when the socket can be closed.
+    /// Ready when the wait has ended.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -69,6 +75,10 @@ impl Linger {
             let is_done = match self.until {
                 Until::Delivered => activity.delivery().is_complete,
                 Until::Silent => has_expired && activity.delivery().is_complete,
+                Until::Processed => {
+                    let delivery = activity.delivery();
+                    delivery.is_complete && delivery.last_progress.elapsed() >= PROCESSING_TIME
+                }
                 Until::Closed => break,
                 Until::ErrorRead => has_expired,
             };

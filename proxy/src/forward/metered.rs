@@ -84,6 +84,8 @@ enum Closing {
     No,
     /// Sending a final message. Holds its bytes and the number already sent.
     Sending(Vec<u8>, usize),
+    /// Waiting before the write side is shut down, and after that.
+    Pausing(Linger),
     Lingering(Linger),
 }
 
@@ -241,6 +243,9 @@ impl Metered {
         match &self.inspection {
             Inspection::Http2(inspection, _) if self.refused.is_some() => {
                 inspection.guard().go_away().map_or(Closing::No, |frame| Closing::Sending(frame, 0))
+            }
+            Inspection::Http2(inspection, _) if inspection.linger_until() != Until::ErrorRead => {
+                Closing::Pausing(Linger::new(Until::Processed))
             }
             _ => Closing::No,
         }
@@ -542,6 +547,9 @@ impl AsyncWrite for Metered {
                     written => *sent += written,
                 }
             }
+        }
+        if let Closing::Pausing(linger) = closing {
+            ready!(linger.poll(cx, io, activity));
         }
         if let Closing::Lingering(linger) = closing {
             return linger.poll(cx, io, activity).map(Ok);

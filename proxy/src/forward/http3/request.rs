@@ -28,6 +28,9 @@ use crate::quic::{RecvStream, SendStream, StreamError};
 /// would fit into the send buffer of a TCP socket. Otherwise it is logged when its delivery ends.
 const MAX_UNACKNOWLEDGED_WHEN_LOGGED: u64 = 64 * 1024;
 
+/// Browsers pass a smaller response on from their QUIC stack as soon as it arrives.
+const LARGE_RESPONSE: u64 = 256 * 1024;
+
 /// How many congestion windows of responses a connection buffers. quinn keeps all data behind a
 /// lost packet, while the window shrinks.
 const CONGESTION_WINDOWS: usize = 3;
@@ -63,6 +66,9 @@ pub(super) async fn serve(shared: Rc<Shared>, writer: SendStream, reader: RecvSt
             shared.client.record_cut(Cut::Stall);
         }
         return responder.writer.stream.set_reset_code(reason.code() as u32);
+    }
+    if responder.writer.delivery().acknowledged() > LARGE_RESPONSE {
+        shared.has_large_response.set(true);
     }
     drop(responder);
     // Chromium reads the response only after its upload, so the connection must outlive that.
