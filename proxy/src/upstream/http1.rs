@@ -14,7 +14,6 @@ mod exchange;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) mod fuzz;
 mod head;
-mod repeated;
 #[cfg(test)]
 mod tests;
 mod upload;

@@ -4,11 +4,10 @@ use std::mem::MaybeUninit;
 
 use bytes::BytesMut;
 use http::header::{CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING};
-use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
 use hyper::ext::ReasonPhrase;
 
 use super::decode::Decoder;
-use super::repeated::RepeatedHeaders;
 use crate::http::body::RequestBody;
 use crate::http::headers::loops::{CDN_LOOP, FIRST_PASS_LINE};
 use crate::http::headers::{append_line, closes_connection, has, parse_number, tokens};
@@ -195,13 +194,11 @@ pub(super) fn append_parsed<'a>(
     headers: &mut HeaderMap,
     parsed: impl Iterator<Item = &'a httparse::Header<'a>>,
 ) -> Option<()> {
-    RepeatedHeaders::with(|repeated| {
-        for header in parsed {
-            let (name, value) = repeated.convert(header)?;
-            headers.append(name, value);
-        }
-        Some(())
-    })
+    for header in parsed {
+        let name = HeaderName::from_bytes(header.name.as_bytes()).ok()?;
+        headers.append(name, HeaderValue::from_bytes(header.value).ok()?);
+    }
+    Some(())
 }
 
 /// Returns the value of `Content-Length`, which may be repeated (RFC 9110, section 8.6).
