@@ -8,6 +8,7 @@ use std::process::Command;
 use rustix::process::geteuid;
 
 const SOCKET_UNIT: &str = "hsm-proxy.socket";
+const ENABLED_SOCKETS: &str = "/etc/systemd/system/sockets.target.wants";
 
 /// The program that has bound an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -91,8 +92,9 @@ impl Socket {
         if processes.iter().any(may_hold) {
             Holder::Proxy
         } else if self.uid == 0 && has_socket_unit() {
-            // Other users can't tell the unit's sockets from those of root's other servers.
-            if geteuid().is_root() { Holder::Proxy } else { Holder::Unknown }
+            // Other users can't see whether another of root's servers holds the socket.
+            let is_units = geteuid().is_root() || socket_unit_lists(self.address.port());
+            if is_units { Holder::Proxy } else { Holder::Unknown }
         } else if visible.is_empty() && self.uid == geteuid().as_raw() {
             Holder::Unknown
         } else {
@@ -130,11 +132,19 @@ fn uid_of(process: &Path) -> Option<u32> {
 
 /// Whether the socket unit is enabled or active. Without D-Bus, only root can ask systemd.
 fn has_socket_unit() -> bool {
-    Path::new("/etc/systemd/system/sockets.target.wants").join(SOCKET_UNIT).is_symlink()
+    Path::new(ENABLED_SOCKETS).join(SOCKET_UNIT).is_symlink()
         || Command::new("systemctl")
             .args(["is-active", SOCKET_UNIT])
             .output()
             .is_ok_and(|output| output.status.success())
+}
+
+/// Whether the file of the enabled socket unit names this port.
+fn socket_unit_lists(port: u16) -> bool {
+    let unit = fs::read_to_string(Path::new(ENABLED_SOCKETS).join(SOCKET_UNIT)).unwrap_or_default();
+    unit.lines()
+        .filter_map(|line| line.strip_prefix("Listen")?.rsplit([':', '=']).next())
+        .any(|listed| listed.trim().parse() == Ok(port))
 }
 
 #[cfg(test)]
