@@ -95,7 +95,7 @@ fn neither_a_drain_nor_the_idle_timeout_resets_an_http2_client_that_reads() {
             client.write_all(&http2_requests(&[1], &[1])).await.unwrap();
             let drain = || {
                 if drains {
-                    proxy.shutdown_handle.request()
+                    proxy.shutdown_handle.request();
                 }
             };
             let pause = Duration::from_millis(15);

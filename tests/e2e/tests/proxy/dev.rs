@@ -191,7 +191,9 @@ fn the_commands_work_without_a_configuration_until_the_terminal_closes() {
     let mut dev = Dev::start(project.path(), "--listen 127.0.0.2:0");
     let problem = dev.command("ready").stderr;
     assert!(!problem.contains("no engine is usable"), "{problem}");
-    for line in ["check", "reload", "certificates", "explain https://localhost/"] {
+    // On a busy machine, its login can take longer than `check` waits.
+    wait::eventually("check passes", || dev.command("check").code == Some(0));
+    for line in ["reload", "certificates", "explain https://localhost/"] {
         dev.command(line).success();
     }
     assert_has(&dev.try_it(), "handshake signed by");

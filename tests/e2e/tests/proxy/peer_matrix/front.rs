@@ -121,6 +121,8 @@ impl<'a> Front<'a> {
         let mut config: toml::Table = text.parse().unwrap();
         let site = config["site"][0].as_table_mut().unwrap();
         site.insert("host".into(), SITE.into());
+        // A scenario shortens the global value only for the timeouts of clients.
+        site.insert("upstream-response".into(), "60s".into());
         if self.compresses() {
             site.insert("compress".into(), vec!["gzip"].into());
         }

@@ -47,4 +47,4 @@ async function handle(request, response) {
 const options = { keepAliveTimeout: 75_000 };
 require(process.env.VERSION === "2" ? "http2" : "http")
   .createServer(options, (request, response) => handle(request, response).catch(console.error))
-  .listen(process.env.PORT, "0.0.0.0", () => console.log("ready"));
+  .listen(process.env.PORT, "0.0.0.0", 4096, () => console.log("ready"));
