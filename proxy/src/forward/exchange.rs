@@ -479,9 +479,6 @@ async fn to_upstream(
     *parts.uri_mut() = origin_form(std::mem::take(parts.uri_mut()));
 
     let timeout = policy.response_timeout(timeouts);
-    if let Some(wait) = upstream.queue_timeout() {
-        client.activity.extend_stall_timeout(wait + timeout.unwrap_or(timeouts.upstream_response));
-    }
     let outgoing = if body.is_end_stream() {
         Outgoing {
             forwarded: parts.take_forwarded(),

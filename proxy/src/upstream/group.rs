@@ -297,12 +297,6 @@ impl ServerGroup {
         &self.members[server].server.addresses
     }
 
-    /// Returns how long a request may wait in the queues of all servers, with `queue-timeout`.
-    #[inline]
-    pub(crate) fn queue_timeout(&self) -> Option<Duration> {
-        Some(self.members.first()?.server.options.queue_timeout? * self.members.len() as u32)
-    }
-
     pub(super) fn hash_balance_factor(&self) -> Option<u32> {
         self.members.first()?.server.options.hash_balance_factor
     }
