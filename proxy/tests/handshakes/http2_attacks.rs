@@ -99,7 +99,7 @@ fn a_request_that_is_cancelled_resets_its_upstream_connection() {
     let mut client = RawClient::connect(&proxy, &[]);
     // More than the proxy starts in one batch.
     client.send(&(0..40).flat_map(|n| get(2 * n + 1)).collect::<Vec<_>>()).unwrap();
-    upstream.wait_for(|connections| connections.started == 40);
+    upstream.wait_for(|connections| connections.requested == 40);
     client.send(&(0..40).flat_map(|n| reset(2 * n + 1)).collect::<Vec<_>>()).unwrap();
     upstream.wait_for(|connections| connections.reset == 40);
 }

@@ -45,6 +45,8 @@ struct State {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Counts {
     pub(crate) started: usize,
+    /// Connections on which a silent upstream has received a request.
+    pub(crate) requested: usize,
     /// Connections that the proxy has reset.
     pub(crate) reset: usize,
 }
@@ -118,6 +120,9 @@ fn serve(mut stream: TcpStream, behavior: Behavior, state: &State) -> std::io::R
     let mut buffer = [0; 64 * 1024];
     match behavior {
         Behavior::Silent => {
+            if stream.read(&mut buffer)? > 0 {
+                state.count(|counts| counts.requested += 1);
+            }
             while stream.read(&mut buffer)? > 0 {}
             Ok(())
         }
