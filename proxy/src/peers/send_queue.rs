@@ -1,4 +1,4 @@
-//! The meaning of progress on a TCP connection: data is delivered when the peer has acknowledged it.
+//! Progress on a TCP connection: data is delivered when the peer has acknowledged it.
 //!
 //! A write proves nothing. The kernel accepts data for a dead peer, and may accept none for minutes
 //! while a slow peer is reading. So every timeout asks this before it expires.
