@@ -14,7 +14,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::activity::Activity;
 use super::client_stream::BoxedStream;
-use crate::http::body::DISCARD_IDLE_TIMEOUT;
+use crate::http::body::{DISCARD_IDLE_TIMEOUT, MAX_DISCARD_TIME};
 use crate::peers::send_queue::SendQueue;
 
 /// How long to wait for input from a client that may still be sending.
@@ -107,7 +107,13 @@ impl Linger {
             self.discarded = self.discarded.saturating_add(buffer.filled().len());
             match self.until {
                 Until::Silent => self.deadline = Instant::now() + DISCARD_IDLE_TIMEOUT,
-                Until::Closed if self.discarded <= MAX_HTTP2_BYTES => {
+                // Frames are no longer parsed, so pings look like credit. They must not hide a
+                // stall, or keep the connection open indefinitely.
+                Until::Closed
+                    if self.discarded <= MAX_HTTP2_BYTES
+                        && self.deadline.elapsed() < MAX_DISCARD_TIME
+                        && activity.delivery().is_complete =>
+                {
                     activity.record_read();
                     activity.record_credit();
                 }

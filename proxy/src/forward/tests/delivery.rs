@@ -129,6 +129,13 @@ async fn a_closing_connection_stays_open_while_its_client_returns_credit() {
         let goaway = frame(GOAWAY, 0, 0, &[0; 8]);
         client.write_all(&[http2_requests(&[1], &[1]), goaway].concat()).await.unwrap();
         assert_eq!(read_http2(&mut client, Duration::from_secs(40), || {}).await.0, 60_000);
+        for _ in 0..10 {
+            if client.write_all(&frame(PING, 0, 0, &[0; 8])).await.is_err() {
+                return;
+            }
+            sleep(Duration::from_secs(40)).await;
+        }
+        panic!("pings keep the connection open");
     };
     LocalSet::new().run_until(test).await;
 }
