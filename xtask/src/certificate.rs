@@ -67,6 +67,7 @@ pub struct CertificateFiles {
 pub enum Algorithm {
     P256,
     Rsa2048,
+    Rsa4096,
     /// Needs OpenSSL 3.5.
     MlDsa44,
 }
@@ -101,6 +102,7 @@ impl OpensslReq {
         command.args(match algorithm {
             Algorithm::P256 => ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"],
             Algorithm::Rsa2048 => ["-newkey", "rsa", "-pkeyopt", "rsa_keygen_bits:2048"],
+            Algorithm::Rsa4096 => ["-newkey", "rsa", "-pkeyopt", "rsa_keygen_bits:4096"],
             // Every library reads the seed, but not the expanded key beside it.
             Algorithm::MlDsa44 => {
                 ["-newkey", "ml-dsa-44", "-provparam", "ml-dsa.output_formats=seed-only"]

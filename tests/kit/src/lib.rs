@@ -7,6 +7,7 @@
 //! * [`address`], [`wait`]: reserved ports, and polling with a timeout
 //! * [`engines`]: configuration, sockets, pid files and first users of local engines
 //! * `fake_engine` (feature `fake-engine`): the engine's side of the wire protocol
+//! * [`DelayRelay`]: a slow or distant engine
 //! * [`Etcd`], [`PostgresServer`]: shared stores
 //! * [`device`]: SoftHSM, a TPM, a network HSM and a faulty token, and their link
 //! * [`OpensslAuthority`]: a certificate authority
@@ -51,6 +52,7 @@ pub mod tool;
 pub mod wait;
 
 pub use cluster::{Cluster, ClusterOptions};
+pub use delay::DelayRelay;
 pub use etcd::Etcd;
 pub use file::write_private;
 pub use host::Host;

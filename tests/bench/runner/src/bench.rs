@@ -14,6 +14,7 @@ mod device;
 mod engine;
 mod engine_process;
 mod files;
+mod goal;
 mod html;
 mod idle;
 mod instructions;
@@ -83,7 +84,8 @@ pub(crate) struct Bench {
         value_parser = clap::value_parser!(u16).range(1..=100)
     )]
     rounds: u16,
-    /// Duration of each measurement, in seconds; 1 for the comparisons of throughput.
+    /// Duration of each measurement, in seconds; 1 for the comparisons of throughput, 12 for
+    /// `overload`.
     #[arg(
         long,
         value_name = "N",
@@ -91,6 +93,7 @@ pub(crate) struct Bench {
         default_value_ifs = COMPARISONS.map(|name| ("benchmark", name, "1")),
         default_value_if("benchmark", "streams", "1"),
         default_value_if("benchmark", "traffic", "1"),
+        default_value_if("benchmark", "overload", "12"),
         value_parser = clap::value_parser!(u16).range(1..=600)
     )]
     seconds: u16,
@@ -166,8 +169,8 @@ enum Benchmark {
     /// Tail latency of handshakes: compared with nginx at the same rate, and while engines are
     /// frozen, killed or flooded.
     Tail,
-    /// RSA handshakes that are offered at 1.2 and at 3 times the proxy's capacity, compared with
-    /// HAProxy.
+    /// Goodput at up to five times the capacity, compared with nginx and HAProxy; bursts; slow and
+    /// distant engines.
     Overload,
     /// Signatures through an engine's socket, compared with aws-lc-rs in process.
     Engine,
@@ -247,7 +250,7 @@ impl Benchmark {
     /// Returns the scenarios with these names, or all scenarios.
     fn select_scenarios(self, names: &[String]) -> Result<Vec<&'static Scenario>, Error> {
         // These select among their own operations.
-        if matches!(self, Self::Instructions | Self::Memory) {
+        if matches!(self, Self::Instructions | Self::Memory | Self::Overload) {
             return Ok(Vec::new());
         }
         select(self.scenarios().into_iter().map(|it| (it.name, it)).collect(), names)

@@ -17,6 +17,8 @@ pub(crate) struct Certificates {
     pub(crate) rsa2048: Certificate,
     /// Only present after [`Self::add_ml_dsa`].
     pub(crate) ml_dsa44: Option<Certificate>,
+    /// Only present after [`Self::add_rsa4096`].
+    rsa4096: Option<Certificate>,
     authority: Authority,
 }
 
@@ -34,7 +36,21 @@ impl Certificates {
         let ca = Authority::generate(directory, "benchmark CA", 2)?;
         let p256 = Certificate::generate(&ca, Site::P256, Algorithm::P256)?;
         let rsa2048 = Certificate::generate(&ca, Site::Rsa2048, Algorithm::Rsa2048)?;
-        Ok(Self { ca: ca.certificate().to_owned(), p256, rsa2048, ml_dsa44: None, authority: ca })
+        Ok(Self {
+            ca: ca.certificate().to_owned(),
+            p256,
+            rsa2048,
+            ml_dsa44: None,
+            rsa4096: None,
+            authority: ca,
+        })
+    }
+
+    /// Adds the RSA-4096 certificate, whose key takes seconds to generate.
+    pub(crate) fn add_rsa4096(&mut self) -> Result<(), Error> {
+        self.rsa4096 =
+            Some(Certificate::generate(&self.authority, Site::Rsa4096, Algorithm::Rsa4096)?);
+        Ok(())
     }
 
     /// Adds the ML-DSA certificate, if this `openssl` has the algorithm.
@@ -52,7 +68,7 @@ impl Certificates {
     /// Returns the certificates that a server with these algorithms can serve, P-256 first.
     pub(crate) fn usable_with(&self, support: PostQuantum) -> impl Iterator<Item = &Certificate> {
         let ml_dsa44 = self.ml_dsa44.as_ref().filter(|_| support == PostQuantum::Signatures);
-        [&self.p256, &self.rsa2048].into_iter().chain(ml_dsa44)
+        [&self.p256, &self.rsa2048].into_iter().chain(&self.rsa4096).chain(ml_dsa44)
     }
 
     /// Returns the most that a server can support with these certificates.

@@ -1,17 +1,20 @@
 //! Runs the load generators against one server, and combines their reports with its CPU time.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use hsm_hosts::tool::find;
 use rustix::process::{Pid, Signal, kill_process};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::application::{POST_LEN, POST_PATH, POST_TYPE, REQUEST_HEADERS};
-use super::cores::Cores;
+use super::cores::{Cores, cpu_time};
 use super::peers::Peer;
 use super::results::{Latency, Measurement};
-use super::scenario::{Driver, HYBRID_GROUP, Requests, Scenario, Unit};
+use super::scenario::{Driver, HANDSHAKES, HYBRID_GROUP, Requests, Scenario, Site, Unit};
 use xtask::error::Error;
 
 /// Seconds of load before the measurement, to warm up caches, allocators and engine connections.
@@ -27,7 +30,7 @@ const VERIFY_ONE_IN: u32 = 16;
 const MAX_OPEN_LOOP_CONCURRENCY: &str = "1000";
 
 /// The same limit for an overload. It exceeds the default of `limits.signature-queue`.
-const MAX_OVERLOAD_CONCURRENCY: &str = "15000";
+pub(super) const MAX_OVERLOAD_CONCURRENCY: &str = "15000";
 
 /// Makes wrk print its results as one line of JSON.
 const WRK_SUMMARY: &str = r#"done = function(s, l, r)
@@ -74,6 +77,31 @@ pub(crate) struct LoadResult {
     pub(crate) seconds: f64,
     /// `None` for clients that print no percentiles.
     pub(crate) latency: Option<Latency>,
+}
+
+/// The report of hsm-loadtest on a load in which handshakes may fail.
+#[derive(Deserialize, Serialize)]
+pub(crate) struct HandshakeReport {
+    pub(crate) failed: f64,
+    pub(crate) failures: BTreeMap<String, f64>,
+    pub(crate) latency_ms: Percentiles,
+    pub(crate) slowest_failure_ms: f64,
+    pub(crate) timeline: Vec<Second>,
+}
+
+#[derive(Deserialize, Serialize)]
+pub(crate) struct Percentiles {
+    pub(crate) p50: f64,
+    pub(crate) p99: f64,
+    pub(crate) max: f64,
+}
+
+/// The handshakes that finished in one second.
+#[derive(Deserialize, Serialize)]
+pub(crate) struct Second {
+    pub(crate) handshakes: f64,
+    failed: f64,
+    worst_ms: f64,
 }
 
 impl<'a> Client<'a> {
@@ -173,6 +201,13 @@ impl<'a> Client<'a> {
         self.start(command)
     }
 
+    /// Starts full handshakes with TLS 1.3 and X25519. `options` are those of hsm-loadtest.
+    pub(crate) fn offer(&self, peer: &Peer, site: Site, options: &str) -> Result<Load, Error> {
+        let mut command = self.loadtest_without_limit(&Scenario { site, ..HANDSHAKES[0] }, peer)?;
+        command.args(options.split(' '));
+        self.start(command)
+    }
+
     fn start(&self, mut command: Command) -> Result<Load, Error> {
         let program = command.get_program().to_string_lossy().into_owned();
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -244,6 +279,12 @@ impl<'a> Client<'a> {
     /// Returns the hsm-loadtest command. All servers get the same TLS version and key exchange
     /// group.
     fn loadtest(&self, scenario: &Scenario, peer: &Peer, seconds: u16) -> Result<Command, Error> {
+        let mut command = self.loadtest_without_limit(scenario, peer)?;
+        command.args(["--duration", &format!("{seconds}s")]);
+        Ok(command)
+    }
+
+    fn loadtest_without_limit(&self, scenario: &Scenario, peer: &Peer) -> Result<Command, Error> {
         let (tls, group, option) = match scenario.driver {
             Driver::Handshakes { tls, group, resume } => (tls, group, resume.then_some("--resume")),
             Driver::Connections => ("1.3", "x25519", Some("--request")),
@@ -254,7 +295,7 @@ impl<'a> Client<'a> {
             .args(["handshakes", "--json", "-", "--tls", tls])
             .args(["--connect", &peer.address().to_string(), "--server-name", scenario.site.host()])
             .args(["--verify-one-in", &VERIFY_ONE_IN.to_string()])
-            .args(["--duration", &format!("{seconds}s"), "--ca"])
+            .arg("--ca")
             .arg(peer.ca());
         // A client that computed X25519 would be slower than the fastest server.
         match group {
@@ -317,6 +358,16 @@ impl Load {
     pub(crate) fn signal(&self, signal: Signal) -> Result<(), Error> {
         let Some(child) = &self.child else { return Ok(()) };
         Ok(kill_process(Pid::from_child(child), signal).map_err(std::io::Error::from)?)
+    }
+
+    /// Returns the CPU time of the client's running threads.
+    pub(crate) fn cpu_time(&self) -> Result<Duration, Error> {
+        self.child.as_ref().map_or(Ok(Duration::ZERO), |child| cpu_time(Pid::from_child(child)))
+    }
+
+    /// Parses the [`Self::output`] of hsm-loadtest.
+    pub(crate) fn report(self) -> Result<HandshakeReport, Error> {
+        serde_json::from_str(&self.output()?).map_err(|error| Error::LoadReport(error.to_string()))
     }
 
     /// Waits until the load has finished.

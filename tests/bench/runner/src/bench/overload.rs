@@ -1,109 +1,266 @@
-//! Measures the rate of completed RSA handshakes while more are offered than the proxy can serve.
-//! The client's core could not offer three times the rate of P-256 handshakes.
+//! Measures servers that are offered more handshakes than they can serve, and the choice between a
+//! fast and a slow engine. Each row is one load on one newly started server.
+
+mod flood;
+mod patient;
+mod row;
+mod slow_engine;
 
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
-use serde::Serialize;
+use hsm_hosts::DelayRelay;
+use serde_json::json;
 
-use super::Bench;
 use super::client::Client;
-use super::cores::Cores;
-use super::interval::Interval;
-use super::peers::{Cluster, Kind, Peer, Testbed};
-use super::results::{median, write_json};
-use super::scenario::HANDSHAKES;
-use super::tail::find_peer;
+use super::cores::{Cores, descendants};
+use super::goal::Goal;
+use super::peers::{Cluster, Peer, Settings, Testbed};
+use super::results::{now, write_json};
+use super::scenario::{Driver, REQUESTS, Scenario, Site};
+use super::{Bench, machine, select};
+use row::Row;
 use xtask::error::Error;
 
-/// The offered rates, as multiples of the proxy's peak.
-const FACTORS: [f64; 2] = [1.2, 3.0];
+const LOADS: [(&str, Load); 9] = [
+    ("rsa-1x", Load::Rsa { factor: 1.0 }),
+    ("rsa-2x", Load::Rsa { factor: 2.0 }),
+    ("rsa-5x", Load::Rsa { factor: 5.0 }),
+    ("p256-2x", Load::P256 { factor: 2.0 }),
+    ("burst", Load::Burst),
+    ("wrk", Load::Wrk),
+    ("slow-30ms", Load::SlowEngine { delay: Duration::from_millis(30), rate: 200 }),
+    ("slow-200ms", Load::SlowEngine { delay: Duration::from_millis(200), rate: 30 }),
+    ("distant", Load::DistantEngine { delay: Duration::from_millis(200) }),
+];
 
-/// Duration of the closed loop that measures the peak, in seconds.
-const PEAK_SECONDS: u16 = 2;
+const SERVERS: [(&str, Server); 6] = [
+    ("hsm-proxy", Server::Ours { workers: 1 }),
+    ("hsm-proxy-64", Server::Ours { workers: 64 }),
+    ("nginx", Server::Nginx { is_limited: false }),
+    ("nginx-limited", Server::Nginx { is_limited: true }),
+    ("haproxy", Server::Haproxy { is_limited: false }),
+    ("haproxy-limited", Server::Haproxy { is_limited: true }),
+];
 
-/// The goals: the share of the peak that remains, and the maximum share of duplicate signatures.
-const PEAK_GOAL: f64 = 0.95;
-const DUPLICATES_GOAL: f64 = 0.01;
+/// The scenario of [`patient`], which takes minutes and therefore runs only on request.
+const PATIENT: &str = "patient";
 
-/// One round at one factor.
-#[derive(Serialize)]
-struct Round {
-    factor: f64,
-    peak_per_second: f64,
-    ours: Outcome,
-    haproxy: Outcome,
+/// Threads that compete with a P-256 server for its core. At the server's full speed, the client
+/// would lack the CPU time and the ports for an overload.
+const BUSY_THREADS: usize = 5;
+
+#[derive(Clone, Copy)]
+enum Load {
+    Rsa { factor: f64 },
+    P256 { factor: f64 },
+    Burst,
+    Wrk,
+    SlowEngine { delay: Duration, rate: u32 },
+    DistantEngine { delay: Duration },
 }
 
-#[derive(Serialize)]
-struct Outcome {
-    /// Completed handshakes per second, from the first offered to the last finished.
-    per_second: f64,
-    failed: f64,
-    p50_ms: f64,
+#[derive(Clone, Copy)]
+enum Server {
+    Ours { workers: u16 },
+    Nginx { is_limited: bool },
+    Haproxy { is_limited: bool },
 }
 
 pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) -> Result<(), Error> {
-    let scenario = &HANDSHAKES[1];
-    let testbed = Testbed::new(programs, cores)?;
-    let settings = testbed.settings();
-    let mut peers = Peer::start_all(&settings, bench.haproxy.as_deref())?;
-    let haproxy = if bench.haproxy.is_some() { Kind::GivenHaproxy } else { Kind::Haproxy };
-    let client = Client::new(programs, settings.scratch, bench.concurrency_or_default(), cores)?;
-    let mut rounds = Vec::new();
-    for number in 1..=bench.rounds {
-        for factor in FACTORS {
-            let ours = find_peer(&mut peers, Kind::Ours)?;
-            let peak_per_second = client.measure(scenario, ours, PEAK_SECONDS)?.per_second;
-            let mut offer = |kind| {
-                let peer = find_peer(&mut peers, kind)?;
-                let (load, failed) =
-                    client.overload(scenario, peer, factor * peak_per_second, bench.seconds)?;
-                let per_second = load.completed / load.seconds;
-                let p50_ms = load.latency.map_or(0.0, |latency| latency.p50_ms);
-                println!(
-                    "round {number}  {factor} × {peak_per_second:.0}  {:<20} {per_second:>6.0} per \
-                     second, {failed:.0} failed, median {p50_ms:.0} ms",
-                    peer.name()
-                );
-                Ok::<_, Error>(Outcome { per_second, failed, p50_ms })
-            };
-            let ours = offer(Kind::Ours)?;
-            rounds.push(Round { factor, peak_per_second, ours, haproxy: offer(haproxy)? });
+    let names = LOADS.iter().map(|it| it.0).chain(SERVERS.map(|it| it.0)).chain([PATIENT]);
+    select(names.map(|name| (name, ())).collect(), &bench.scenario)?;
+    if bench.scenario.iter().any(|name| name == PATIENT) {
+        patient::run(bench, programs, root, cores)?;
+        if bench.scenario.len() == 1 {
+            return Ok(());
         }
     }
-    for factor in FACTORS {
-        let report = |name: &str, goal: f64, other: fn(&Round) -> f64| {
-            let selected = rounds.iter().filter(|round| round.factor == factor);
-            let ratios: Vec<_> =
-                selected.map(|round| round.ours.per_second / other(round)).collect();
-            let interval = Interval::of_median(ratios.clone());
-            let ratio = median(ratios);
-            let verdict = verdict(ratio >= goal);
-            println!(
-                "at {factor} times capacity: {ratio:.2} of {name} ({interval}); {goal}: {verdict}"
-            );
-        };
-        report("the proxy's peak", PEAK_GOAL, |round| round.peak_per_second);
-        report(haproxy.name(), 1.0, |round| round.haproxy.per_second);
+    let mut testbed = Testbed::new(programs, cores)?;
+    testbed.add_rsa4096()?;
+    let mut rows = Vec::new();
+    let outcome = named_or_all(&LOADS, &bench.scenario).try_for_each(|(load_name, load)| {
+        for (server_name, server) in named_or_all(&SERVERS, &bench.scenario) {
+            if load.includes(server) {
+                let directory = tempfile::tempdir_in(testbed.settings().scratch)?;
+                let settings = Settings { scratch: directory.path(), ..testbed.settings() };
+                let client = Client::new(programs, settings.scratch, 1, cores)?;
+                let mut row = Row::new(load_name, server_name);
+                Trial { bench, settings, client, server }.measure(load, &mut row)?;
+                if !matches!(server, Server::Ours { .. }) {
+                    row.remove_goals();
+                }
+                println!("{row}");
+                rows.push(row);
+            }
+        }
+        Ok(())
+    });
+    println!("{}", row::summary(&rows));
+    let report = json!({ "timestamp": now(), "machine": machine::describe(root), "rows": rows });
+    // Write the rows so far even if one has failed.
+    write_json(&bench.report_directory(root), "overload", &report).and(outcome)
+}
+
+impl Load {
+    fn includes(self, server: Server) -> bool {
+        match (self, server) {
+            // Many workers would take the core back from the busy threads.
+            (Self::P256 { .. }, Server::Ours { workers }) => workers == 1,
+            (Self::Rsa { .. } | Self::P256 { .. }, _) | (_, Server::Ours { .. }) => true,
+            _ => false,
+        }
     }
-    let duplicates = duplicate_share(&Cluster::from_settings(&settings).proxy_metrics()?)?;
-    let verdict = verdict(duplicates < DUPLICATES_GOAL);
-    println!("duplicate signatures: {:.2}%; under 1%: {verdict}", duplicates * 100.0);
-    let report = serde_json::json!({ "rounds": rounds, "duplicates": duplicates });
-    write_json(&bench.report_directory(root), "overload", &report)
 }
 
-/// Returns the share of signatures that were requested from a second engine.
-fn duplicate_share(metrics: &str) -> Result<f64, Error> {
-    let counter = |name: &str| {
-        let prefix = format!("hsm_proxy_{name}_total ");
-        let value =
-            metrics.lines().find_map(|line| line.strip_prefix(&prefix)?.parse::<f64>().ok());
-        value.ok_or_else(|| Error::LoadReport(format!("the metric {prefix}is missing")))
-    };
-    Ok((counter("hedges")? + counter("failovers")?) / counter("signatures")?)
+/// The server, directory and client of one row.
+struct Trial<'a> {
+    bench: &'a Bench,
+    settings: Settings<'a>,
+    client: Client<'a>,
+    server: Server,
 }
 
-fn verdict(is_met: bool) -> &'static str {
-    if is_met { "met" } else { "NOT met" }
+impl Trial<'_> {
+    fn measure(&self, load: Load, row: &mut Row) -> Result<(), Error> {
+        let cluster = Cluster::from_settings(&self.settings);
+        let relayed = self.settings.scratch.join("relay.sock");
+        let start_relay = || {
+            let start = || Ok(DelayRelay::start(&relayed, &cluster.socket(0))?);
+            self.settings.cores.pinned_to_client_core(start)
+        };
+        let settings = Settings { valgrind: None, ..self.settings };
+        match load {
+            Load::Rsa { factor } => self.flood(settings, Site::Rsa4096, factor, row),
+            Load::P256 { factor } => self.flood(settings, Site::P256, factor, row),
+            Load::DistantEngine { delay } => {
+                start_relay()?.set_delay(delay);
+                let settings = Settings { engine_sockets: Some(&[relayed]), ..settings };
+                self.flood(settings, Site::Rsa4096, 2.0, row)
+            }
+            Load::SlowEngine { delay, rate } => {
+                let relay = start_relay()?;
+                // The other engine has a relay too, so that both are equal without the delay.
+                let sockets = [relayed, settings.scratch.join("other.sock")];
+                let start = || Ok(DelayRelay::start(&sockets[1], &cluster.socket(1))?);
+                settings.cores.pinned_to_client_core(start)?;
+                let peer = self.start(Settings { engine_sockets: Some(&sockets), ..settings })?;
+                let offer = |seconds: u16| {
+                    let options = format!("--rate {rate} --duration {seconds}s");
+                    self.client.offer(&peer, Site::P256, &options)?.report()
+                };
+                slow_engine::measure(&cluster, &sockets, &relay, delay, offer, row)
+            }
+            Load::Burst => {
+                let count = (2.0 * self.capacity(Site::Rsa4096)?).ceil();
+                let peer = self.start(settings)?;
+                let options = format!("--count {count} --concurrency {count}");
+                let report = self.client.offer(&peer, Site::Rsa4096, &options)?.report()?;
+                row.add("clients", count);
+                row.add("slowest ms", report.latency_ms.max);
+                row.judge("lost", report.failed, Goal::AtMost(0.0));
+                Ok(())
+            }
+            Load::Wrk => {
+                let mut peer = self.start(settings)?;
+                let handshakes = || cluster.proxy_metric("handshakes_total{result=\"full\"}");
+                let before = handshakes()?;
+                let driver = Driver::Wrk { path: "/small", connections: 1000 };
+                let scenario = Scenario { driver, ..REQUESTS[0] };
+                let failed = match self.client.measure(&scenario, &mut peer, 3) {
+                    Err(Error::FailedRound { failed, .. }) => failed,
+                    other => other.map(|_| 0.0)?,
+                };
+                row.judge("errors", failed, Goal::AtMost(0.0));
+                // wrk reports no error for a connection that is never served.
+                row.judge("handshakes", handshakes()? - before, Goal::AtLeast(1000.0));
+                Ok(())
+            }
+        }
+    }
+
+    fn flood(
+        &self,
+        mut settings: Settings<'_>,
+        site: Site,
+        factor: f64,
+        row: &mut Row,
+    ) -> Result<(), Error> {
+        let capacity = self.capacity(site)?;
+        if let Server::Nginx { is_limited: true } | Server::Haproxy { is_limited: true } =
+            self.server
+        {
+            settings.admitted_rate = Some(capacity as u32);
+        }
+        let mut peer = self.start(settings)?;
+        let flood = flood::Flood { site, capacity, factor, seconds: self.bench.seconds };
+        self.with_cpu_limit(&peer, site, || flood.measure(&self.client, &peer, row))?;
+        peer.check()
+    }
+
+    /// Measures handshakes per second in a closed loop, on an instance without limits or relays.
+    fn capacity(&self, site: Site) -> Result<f64, Error> {
+        let directory = tempfile::tempdir_in(self.settings.scratch)?;
+        let scratch = directory.path();
+        let peer = self.start(Settings { scratch, valgrind: None, ..self.settings })?;
+        // Enough to keep the server busy, but too few to count as an overload.
+        let concurrency = if site == Site::P256 { 64 } else { 8 };
+        let offer =
+            |limit| self.client.offer(&peer, site, &format!("{limit} --concurrency {concurrency}"));
+        offer("--count 8")?.finish(&peer)?;
+        let load = self.with_cpu_limit(&peer, site, || offer("--duration 2s")?.finish(&peer))?;
+        Ok(load.completed / load.seconds)
+    }
+
+    /// Starts the server, and waits until it signs.
+    fn start(&self, mut settings: Settings<'_>) -> Result<Peer, Error> {
+        let peer = match self.server {
+            Server::Ours { workers } => {
+                settings.proxy_workers = Some(workers);
+                Peer::ours(&settings)?
+            }
+            Server::Nginx { .. } => Peer::nginx(&settings)?,
+            Server::Haproxy { .. } => Peer::haproxy(&settings, self.bench.haproxy.as_deref())?,
+        };
+        self.client.offer(&peer, Site::P256, "--count 1")?.finish(&peer)?;
+        Ok(peer)
+    }
+
+    /// Runs `work`. For P-256, the process that terminates TLS has only a share of its core.
+    fn with_cpu_limit<T>(
+        &self,
+        peer: &Peer,
+        site: Site,
+        work: impl FnOnce() -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        if site != Site::P256 {
+            return work();
+        }
+        let cores = self.settings.cores;
+        for (_, supervisor) in peer.programs().skip(1) {
+            descendants(supervisor)?.into_iter().try_for_each(|it| cores.move_to_client(it))?;
+        }
+        let is_done = AtomicBool::new(false);
+        let spin = || {
+            while !is_done.load(Relaxed) {
+                std::hint::spin_loop();
+            }
+        };
+        std::thread::scope(|scope| {
+            let start = || Ok([(); BUSY_THREADS].map(|()| scope.spawn(spin)));
+            let result = cores.pinned_to_server_core(start).and_then(|_| work());
+            is_done.store(true, Relaxed);
+            result
+        })
+    }
+}
+
+/// Returns the items that are among `names`, or all if none is.
+fn named_or_all<T: Copy>(
+    items: &[(&'static str, T)],
+    names: &[String],
+) -> impl Iterator<Item = (&'static str, T)> {
+    let is_named = |item: &(&str, T)| names.iter().any(|name| name == item.0);
+    items.iter().copied().filter(move |item| is_named(item) || !items.iter().any(is_named))
 }

@@ -114,6 +114,11 @@ impl<'a> Testbed<'a> {
         self.certificates.add_ml_dsa(openssl)
     }
 
+    /// Gives the servers an RSA-4096 certificate too.
+    pub(crate) fn add_rsa4096(&mut self) -> Result<(), Error> {
+        self.certificates.add_rsa4096()
+    }
+
     /// The default settings of a server.
     pub(crate) fn settings(&self) -> Settings<'_> {
         let Self { programs, cores, certificates, upstream, directory } = self;
@@ -132,6 +137,9 @@ impl<'a> Testbed<'a> {
             files: None,
             routes: "",
             nginx_workers: 1,
+            proxy_workers: None,
+            engine_sockets: None,
+            admitted_rate: None,
             json_log: false,
             application: false,
         }
@@ -159,6 +167,12 @@ pub(crate) struct Settings<'a> {
     /// The `[[route]]` tables of this proxy.
     pub(crate) routes: &'a str,
     pub(crate) nginx_workers: u16,
+    /// The workers of this proxy for [`Service::Https`], instead of one for each core.
+    pub(crate) proxy_workers: Option<u16>,
+    /// The sockets to which this proxy connects, instead of its engines' own.
+    pub(crate) engine_sockets: Option<&'a [PathBuf]>,
+    /// The handshakes per second for which the admission limits of nginx and HAProxy are tuned.
+    pub(crate) admitted_rate: Option<u32>,
     /// Whether all servers log the fields of this proxy's JSON format, through a buffer.
     pub(crate) json_log: bool,
     /// Whether the site has the routes and headers of [`super::application`].
@@ -166,6 +180,11 @@ pub(crate) struct Settings<'a> {
 }
 
 impl Settings<'_> {
+    /// Returns the length of a listen queue that holds a quarter of a second of admitted work.
+    fn limited_backlog(&self) -> Option<u32> {
+        self.admitted_rate.map(|rate| rate.div_ceil(4))
+    }
+
     /// Adapts the settings to a scenario of `traffic`.
     pub(crate) fn for_traffic(self, scenario: &Scenario) -> Self {
         let service = if scenario.is_plain() { Service::PlainHttp } else { Service::Https };

@@ -63,6 +63,7 @@ pub(crate) enum Requests {
 pub(crate) enum Site {
     P256,
     Rsa2048,
+    Rsa4096,
     MlDsa44,
 }
 
@@ -89,6 +90,7 @@ impl Site {
         match self {
             Self::P256 => "localhost",
             Self::Rsa2048 => "rsa.localhost",
+            Self::Rsa4096 => "rsa4096.localhost",
             Self::MlDsa44 => "ml-dsa.localhost",
         }
     }
@@ -97,6 +99,7 @@ impl Site {
         match self {
             Self::P256 => "p256",
             Self::Rsa2048 => "rsa2048",
+            Self::Rsa4096 => "rsa4096",
             Self::MlDsa44 => "ml-dsa-44",
         }
     }

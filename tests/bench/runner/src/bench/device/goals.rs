@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 
+pub(super) use crate::bench::goal::Goal;
 use crate::bench::results::round;
 
 pub(super) const HEADER: &str =
@@ -17,13 +18,6 @@ pub(super) struct Row {
     ours: Option<f64>,
     nginx: Option<f64>,
     goal: Option<Goal>,
-}
-
-#[derive(Clone, Copy, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub(super) enum Goal {
-    AtLeast(f64),
-    AtMost(f64),
 }
 
 impl Row {
@@ -45,17 +39,7 @@ impl fmt::Display for Row {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let cell =
             |value: Option<f64>| value.map_or("-".to_owned(), |value| round(value, 2).to_string());
-        let verdict = |relation: &str, limit: f64, is_met: bool| {
-            let verdict = if is_met { "met" } else { "**not met**" };
-            format!("{relation} {}: {verdict}", round(limit, 2))
-        };
-        let goal = match self.goal {
-            Some(Goal::AtLeast(min)) => {
-                verdict("≥", min, self.ours.is_some_and(|ours| ours >= min))
-            }
-            Some(Goal::AtMost(max)) => verdict("≤", max, self.ours.is_some_and(|ours| ours <= max)),
-            None => String::new(),
-        };
+        let goal = self.goal.map(|goal| goal.verdict(self.ours)).unwrap_or_default();
         let Self { token, measurement, .. } = self;
         write!(
             f,

@@ -111,15 +111,17 @@ fn configuration(
     let (log, log_format) =
         if settings.json_log { ("ring@access", JSON_LOG) } else { ("stdout", "") };
     let application = if settings.application { application(upstream) } else { String::new() };
+    let max_rate = settings.admitted_rate.map_or(String::new(), |it| format!("maxsslrate {it}\n"));
+    let backlog = settings.limited_backlog().map_or(String::new(), |it| format!("backlog {it}\n"));
     format!(
-        "global\n  nbthread {threads}\n  maxconn 4096\n\
+        "global\n  nbthread {threads}\n  maxconn 4096\n{max_rate}\
          log {log} format raw local0 info\n  {tuning}\n\
          ssl-default-bind-curves {groups}\n\
          ssl-default-bind-ciphers ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256\n\
          ssl-default-bind-ciphersuites TLS_AES_128_GCM_SHA256\n\
          defaults\n{mode}\n{site}  log global\n  option dontlognull\n  timeout connect 10s\n\
          frontend tls\n  bind {address} ssl {certificates}{alpn} ssl-min-ver \
-         TLSv1.2\n{quic}  default_backend origin\n{log_format}{application}\
+         TLSv1.2\n{quic}{backlog}  default_backend origin\n{log_format}{application}\
          backend origin\n  server origin {upstream}\n",
         groups = support.groups(),
     )

@@ -139,6 +139,7 @@ fn http_block(
         None => PROXY_LOCATION.to_owned(),
     };
     let protocols = if settings.service == Service::PlainHttp { "" } else { "ssl http2" };
+    let backlog = settings.limited_backlog().map(|length| format!(" backlog={length}"));
     let certificates = settings.certificates.usable_with(support);
     for certificate in certificates.filter(|certificate| keys.has(certificate.site)) {
         text.push_str(&format!(
@@ -148,6 +149,7 @@ fn http_block(
                 // The others also spread connections over their workers.
                 Site::P256 if is_website => " reuseport",
                 Site::P256 if settings.application => " backlog=4096",
+                Site::P256 => backlog.as_deref().unwrap_or_default(),
                 _ => "",
             },
             host = certificate.site.host(),

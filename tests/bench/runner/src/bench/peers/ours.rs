@@ -73,15 +73,16 @@ pub(super) fn start_proxy(
             ),
         ),
     };
+    let workers = settings.proxy_workers.map_or(String::new(), |it| format!("workers = {it}\n"));
+    let sockets: Vec<_> = (0..replica_count(settings)).map(|index| cluster.socket(index)).collect();
     let mut text = format!(
-        "[proxy]\n{listen}\nadmin-listen = \"{admin}\"\n{http3}\
+        "[proxy]\n{listen}\nadmin-listen = \"{admin}\"\n{http3}{workers}\
          [hsm]\nuser = \"web\"\npassword-file = {password:?}\nengines = {engines:?}\n\
          [log]\naccess = {log:?}\nformat = {format:?}\n",
         format = if settings.json_log { "json" } else { "combined" },
         http3 = if settings.http3 { "http3 = true\n" } else { "" },
         password = cluster.password(),
-        engines =
-            (0..replica_count(settings)).map(|index| cluster.socket(index)).collect::<Vec<_>>(),
+        engines = settings.engine_sockets.unwrap_or(&sockets),
         log = directory.join("access.log"),
     );
     text.push_str(&tables);
@@ -217,6 +218,14 @@ impl Cluster {
         let mut curl = Command::new("curl");
         curl.args(["--silent", "--fail", "--noproxy", "*", &format!("http://{address}/metrics")]);
         output_of(curl)
+    }
+
+    /// Returns the value of one series of [`Self::proxy_metrics`], named without `hsm_proxy_`.
+    pub(crate) fn proxy_metric(&self, series: &str) -> Result<f64, Error> {
+        let prefix = format!("hsm_proxy_{series} ");
+        let metrics = self.proxy_metrics()?;
+        let value = metrics.lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok());
+        value.ok_or_else(|| Error::LoadReport(format!("the metric {prefix}is missing")))
     }
 
     /// Creates a crypto user.
