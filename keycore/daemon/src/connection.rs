@@ -444,9 +444,20 @@ impl Connection {
         }
         let heavy = job.job.cost() == Cost::Heavy;
         let is_short = job.job.cost() == Cost::Signature;
-        let task = Task { connection: self.id, group: self.group(), request, heavy, is_short, job };
+        let task = Task {
+            connection: self.id,
+            group: self.group(),
+            key: job.job.tls_key(),
+            request,
+            heavy,
+            is_short,
+            job,
+        };
         let is_queued = match inline {
             Some(inline) if is_short => inline.push(task),
+            _ if task.job.job.handles_credentials() => {
+                executors.pool.submit_login(task, now.mono).is_ok()
+            }
             _ => executors.pool.submit(task).is_ok(),
         };
         if is_queued {

@@ -358,7 +358,9 @@ fn start_workers(
     let run = move |timed: TimedJob| timed.run(&engine, clock);
     let devices = DeviceWorkers::start(Arc::clone(devices), run.clone(), notify.clone())
         .map_err(StartError::system(context))?;
-    let pool = WorkerPool::start(config.worker_threads, config.max_queue, run, notify)
-        .map_err(StartError::system(context))?;
+    let pool =
+        WorkerPool::start(config.worker_threads, config.max_queue, run.clone(), notify.clone())
+            .and_then(|pool| pool.with_login_thread(config.max_queue, run, notify))
+            .map_err(StartError::system(context))?;
     Ok((pool, devices))
 }

@@ -2,7 +2,7 @@
 //! hashing, and everything that reads the store.
 //!
 //! The queue is bounded and serves client groups round-robin (`fair_queue`). Heavy jobs never
-//! occupy the last thread (`schedule`).
+//! occupy the last thread (`schedule`). Logins have a thread of their own (`login_thread`).
 //!
 //! Each reply wakes the event loop and the client, which costs a tenth of an RSA signature. While a
 //! group has short jobs queued, its results are therefore announced in batches. A batch is no
@@ -16,9 +16,13 @@ use std::num::NonZeroUsize;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Barrier, Condvar, Mutex, MutexGuard, PoisonError};
 
+use keycore_wire::SpkiSha256;
+
 mod fair_queue;
+mod login_thread;
 mod schedule;
 
+use login_thread::LoginThread;
 pub(crate) use schedule::Schedule;
 
 use crate::client_group::ClientGroup;
@@ -35,6 +39,8 @@ pub(crate) struct Task<J> {
     pub(crate) connection: ConnectionId,
     /// The group that the job is charged to.
     pub(crate) group: ClientGroup,
+    /// The key of a handshake. All sites of a proxy are one group, so their keys take turns too.
+    pub(crate) key: Option<SpkiSha256>,
     /// The id of its request on that connection.
     pub(crate) request: u32,
     /// Whether it takes tens of milliseconds or more: a password hash, a key generation.
@@ -67,6 +73,14 @@ pub(crate) struct Panicked;
 pub(crate) struct WorkerPool<J, R> {
     shared: Arc<Shared<J, R>>,
     threads: usize,
+    logins: Option<Box<LoginThread<J, R>>>,
+}
+
+/// The purpose of a pool's threads, which decides their name and priority.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ThreadKind {
+    Worker,
+    Login,
 }
 
 #[derive(Debug)]
@@ -104,7 +118,18 @@ impl<J: Send + 'static, R: Send + 'static> WorkerPool<J, R> {
         Run: Fn(J) -> R + Send + Sync + 'static,
         Notify: Fn() + Send + Sync + 'static,
     {
+        Self::start_as(ThreadKind::Worker, threads, capacity, run, notify)
+    }
+
+    fn start_as(
+        kind: ThreadKind,
+        threads: NonZeroUsize,
+        capacity: NonZeroUsize,
+        run: impl Fn(J) -> R + Send + Sync + 'static,
+        notify: impl Fn() + Send + Sync + 'static,
+    ) -> io::Result<Self> {
         let pool = Self {
+            logins: None,
             threads: threads.get(),
             shared: Arc::new(Shared {
                 queue: Mutex::new(Queue {
@@ -124,11 +149,17 @@ impl<J: Send + 'static, R: Send + 'static> WorkerPool<J, R> {
             let run = Arc::clone(&run);
             let notify = Arc::clone(&notify);
             let ready = Arc::clone(&ready);
-            std::thread::Builder::new().name(format!("worker-{number}")).spawn(move || {
+            let name = match kind {
+                ThreadKind::Worker => format!("worker-{number}"),
+                ThreadKind::Login => "login".to_owned(),
+            };
+            std::thread::Builder::new().name(name).spawn(move || {
                 // The event loop signs with P-256, and slow jobs must not delay that. Workers get
                 // the remaining CPU time. That is most of it, since all of their work comes through
                 // the event loop.
-                priority::lower();
+                if kind == ThreadKind::Worker {
+                    priority::lower();
+                }
                 ready.wait();
                 shared.work(&*run, &*notify);
             })?;
@@ -154,7 +185,7 @@ impl<J: Send + 'static, R: Send + 'static> WorkerPool<J, R> {
         Ok(())
     }
 
-    /// Returns whether no job is queued or running.
+    /// Returns whether no job is queued or running, apart from those of the login thread.
     pub(crate) fn is_idle(&self) -> bool {
         let queue = lock(&self.shared.queue);
         queue.idle == self.threads && queue.waiting.len() == 0
@@ -163,12 +194,22 @@ impl<J: Send + 'static, R: Send + 'static> WorkerPool<J, R> {
     /// Removes and returns the queued jobs of `connection`. A running job completes and still
     /// delivers its result.
     pub(crate) fn cancel(&self, connection: ConnectionId) -> Vec<Task<J>> {
-        lock(&self.shared.queue).waiting.remove(connection)
+        let mut removed = lock(&self.shared.queue).waiting.remove(connection);
+        removed.extend(self.logins.iter().flat_map(|logins| logins.pool.cancel(connection)));
+        removed
     }
 
     /// Takes the results once they are announced. Every new request wakes the event loop too, and
     /// would otherwise break up the batch.
     pub(crate) fn collect(&self) -> Vec<Completed<R>> {
+        let mut completed = self.take_announced();
+        if let Some(logins) = &self.logins {
+            completed.append(&mut logins.pool.take_announced());
+        }
+        completed
+    }
+
+    fn take_announced(&self) -> Vec<Completed<R>> {
         let mut results = lock(&self.shared.results);
         if !std::mem::take(&mut results.announced) {
             return Vec::new();
@@ -191,7 +232,7 @@ impl<J, R> Drop for WorkerPool<J, R> {
 impl<J, R> Shared<J, R> {
     fn work(&self, run: &impl Fn(J) -> R, notify: &impl Fn()) {
         let mut next = self.next();
-        while let Some(Task { connection, group, request, heavy, is_short, job }) = next {
+        while let Some(Task { connection, group, request, heavy, is_short, job, .. }) = next {
             // The engine detects a panic through its poisoned locks. The worker shares no state
             // with the job.
             let result =

@@ -5,7 +5,7 @@ use core::ops::ControlFlow;
 
 use keycore_audit::{AuditError, Log, Peer};
 use keycore_store::Store;
-use keycore_wire::{ClusterState, MAX_UNSEAL_PART, Refusal, RefusalCode, Request};
+use keycore_wire::{ClusterState, MAX_UNSEAL_PART, Refusal, RefusalCode, Request, TlsSignTimed};
 
 use crate::cluster::identity;
 use crate::denial::Denial;
@@ -20,7 +20,6 @@ use crate::session::refusal_throttle::ConnectionThrottle;
 use crate::session::{Session, SessionChange};
 use crate::state::Engine;
 use crate::store::unseal_secret::UnsealSecret;
-use crate::users::login;
 
 /// Maximum length in bytes of a request that is queued for a worker before login. Logins, resumes
 /// and activations are shorter. The limit keeps unauthenticated clients from exhausting memory with
@@ -130,7 +129,13 @@ impl Engine {
                 // A change may block on the network or on another replica's lock, so it must not
                 // occupy the last worker, which signatures need.
                 let cost = if cost == Cost::Change { Cost::Heavy } else { cost };
-                Step::Job(Job::new(body, caller, cost))
+                let tls_key = match &request {
+                    Request::TlsSign(sign) | Request::TlsSignTimed(TlsSignTimed(sign)) => {
+                        Some(sign.key)
+                    }
+                    _ => None,
+                };
+                Step::Job(Job { tls_key, ..Job::new(body, caller, cost) })
             }
             PipelineOutcome::DeferredToDevice(route) => {
                 Step::Job(Job::new(body, caller, Cost::Signature).with_device(route))
@@ -313,8 +318,7 @@ impl Engine {
         {
             return Ok(());
         }
-        login::refund_attempts(self)
-            .and_then(|()| self.end_handover(now))
+        self.end_handover(now)
             .and_then(|()| self.expire_prepared_shares(now))
             .and_then(|()| self.end_untied_sessions(now))
             .and_then(|()| self.correct_deletion_dates(now))

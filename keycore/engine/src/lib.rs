@@ -64,8 +64,8 @@
 //! **Self-tests.** Before anything is unsealed, every algorithm is tested. After a failed test the
 //! engine stops (`self_test.rs`).
 //!
-//! **Lockout.** Six wrong passwords in a row lock an account on all replicas. Each attempt is
-//! counted in the store before the password is checked. An admin unlocks the account by setting a
+//! **Lockout.** Six different wrong passwords in a row lock an account on all replicas. Each result
+//! is committed to the store before it is revealed. An admin unlocks the account by setting a
 //! new password. Existing sessions continue, so nobody can stop a logged-in proxy by guessing
 //! its password. An admin's own account accepts one more attempt after a pause, which doubles from
 //! a quarter of an hour up to a day, so that guessing can't lock a cluster forever.

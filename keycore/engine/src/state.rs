@@ -17,9 +17,9 @@ pub(crate) mod unsealing;
 mod warnings;
 pub(crate) mod zeroized;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 
 use keycore_audit::Log;
 use keycore_store::{RecordId, Revision, Sharing, Store, StoreError};
@@ -55,9 +55,6 @@ use crate::store::seal::SealingKeys;
 use crate::store::snapshot::Snapshot;
 use crate::store::transaction::{Transact, Transaction, transact};
 use crate::store::unseal_secret::UnsealSecret;
-
-/// Maximum number of logins of different users that are checked at the same time.
-const LOGIN_LOCKS: usize = 16;
 
 /// One replica of the engine, shared by all threads of the daemon.
 ///
@@ -106,18 +103,12 @@ pub struct Engine {
     pub(crate) devices: Arc<dyn Devices>,
     /// The cluster's certificate and key for the network; `None` until a certificate is set.
     pub(crate) identity: RwLock<Option<Arc<ClusterIdentity>>>,
-    /// Locks by user name. The passwords of one user are checked one after the other, so that
-    /// concurrent correct passwords are not counted as wrong attempts.
-    pub(crate) login_locks: [Mutex<()>; LOGIN_LOCKS],
     pub(crate) login_throttle: LoginThrottle,
-    /// Users whose correct password still counts as a failed attempt, because the store failed
-    /// after the check. The value is the user's `credential` counter.
-    pub(crate) pending_refunds: Mutex<HashMap<UserId, u64>>,
     /// The sessions with connections to this replica.
     pub(crate) sessions: Arc<SessionRegistry>,
     /// Ties whose connections have closed.
     pub(crate) closed_ties: Arc<ClosedTies>,
-    /// Number of password verifications against a stored hash.
+    /// Number of password verifications whose result was committed.
     pub(crate) password_checks: AtomicU64,
     /// Number of connections opened so far, which is used to number them.
     pub(crate) connections: AtomicU64,
@@ -192,9 +183,7 @@ impl Engine {
             warnings: Mutex::default(),
             devices: Arc::new(NoDevices),
             identity: RwLock::default(),
-            login_locks: [const { Mutex::new(()) }; LOGIN_LOCKS],
             login_throttle: LoginThrottle::default(),
-            pending_refunds: Mutex::default(),
             sessions: Arc::default(),
             closed_ties: Arc::default(),
             password_checks: AtomicU64::new(0),
@@ -216,7 +205,8 @@ impl Engine {
     }
 
     /// Returns the number of passwords verified against a stored hash since the engine was opened.
-    /// Account lockout limits the number of wrong ones.
+    /// Only results that were committed, and so revealed, are counted. Account lockout limits the
+    /// number of different wrong ones.
     pub fn password_checks(&self) -> u64 {
         self.password_checks.load(Ordering::Relaxed)
     }
@@ -322,13 +312,6 @@ impl Engine {
         if snapshot.revision.next() == revision {
             snapshot.revision = revision;
         }
-    }
-
-    /// Waits until no other password of this user is being checked by this engine.
-    pub(crate) fn lock_login(&self, name: &str) -> MutexGuard<'_, ()> {
-        let sum =
-            name.bytes().fold(0usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
-        locked(&self.login_locks[sum % LOGIN_LOCKS])
     }
 
     pub(crate) fn cached_by_spki(&self, owner: UserId, spki: SpkiSha256) -> Option<Arc<LoadedKey>> {

@@ -19,7 +19,7 @@ use crate::policy::Permission;
 use crate::session::Session;
 use crate::state::Engine;
 use crate::store::read::PlainRecord;
-use crate::store::records::{Content, PublicKeyPart, StoredObject, User};
+use crate::store::records::{Content, PublicKeyPart, StoredObject, User, WrongPasswords};
 use crate::store::seal::TagKind;
 use crate::store::snapshot::{CachedUser, user_record};
 use crate::store::transaction::Transaction;
@@ -137,6 +137,9 @@ pub(crate) fn delete(
         machine_uids::delete_for_user(txn, id)?;
         device_records::delete_binding(txn, id)?;
         user_lists::delete_for_user(txn, id)?;
+        if let Some(record) = txn.load_sealed(WrongPasswords::KIND, user.id)? {
+            txn.delete::<WrongPasswords>(user.id, record.version);
+        }
         txn.delete::<User>(user.id, user.version);
         Ok(())
     })
@@ -164,7 +167,6 @@ pub(crate) fn change_own_password(
         (*user.name).clone()
     };
     let new = password::hash(request.new.expose(), engine.options.password_cost)?;
-    let _login_guard = engine.lock_login(name.as_str());
     let VerifiedUser { id, credential, .. } =
         login::check_password(engine, &name, current.expose(), now)?;
     if id != actor {

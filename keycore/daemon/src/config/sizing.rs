@@ -7,7 +7,7 @@ use keycore_files::Resources;
 use super::Config;
 
 /// The threads of a replica besides its workers and those for devices.
-const OTHER_THREADS: usize = 14;
+const OTHER_THREADS: usize = 15;
 
 /// The threads of the supervisor, and of the check that precedes a reload.
 const SUPERVISOR_THREADS: usize = 8;
@@ -73,7 +73,7 @@ mod tests {
         }
         let mut container = Resources::with_cores(192);
         container.tasks = 256;
-        assert_eq!(worker_threads(2, container).get(), 50);
+        assert_eq!(worker_threads(2, container).get(), 49);
         container.memory_mib = 512;
         assert_eq!(worker_threads(2, container).get(), 3);
     }
@@ -86,7 +86,7 @@ mod tests {
         resources.tasks = 1024;
         resources.descriptors = 1024;
         let warnings = config.shortages(resources);
-        assert!(warnings[0].starts_with("replicas = 5 with worker-threads = 192 needs 1038 tasks"));
+        assert!(warnings[0].starts_with("replicas = 5 with worker-threads = 192 needs 1043 tasks"));
         assert!(warnings[1].starts_with("max-connections = 4000 needs 4064 file descriptors"));
     }
 }

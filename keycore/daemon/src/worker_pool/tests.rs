@@ -18,6 +18,7 @@ fn task<J>(slot: usize, request: u32, job: J) -> Task<J> {
         request,
         heavy: false,
         is_short: true,
+        key: None,
         job,
     }
 }
@@ -80,6 +81,26 @@ fn workers_have_a_lower_priority_than_the_event_loop() {
     pool.submit(task(0, 0, ())).unwrap();
     assert_eq!(priority.recv_timeout(TIMEOUT), Ok((initial_priority + priority::NICE).min(19)));
     assert_eq!(rustix::process::getpriority_process(None), Ok(initial_priority));
+}
+
+#[test]
+fn logins_have_normal_priority_except_in_a_flood() {
+    use login_thread::{BURST, INTERVAL};
+    let priority = |()| rustix::process::getpriority_process(None).unwrap();
+    let (sender, notified) = mpsc::channel();
+    let notify = move || sender.send(()).unwrap();
+    let pool = WorkerPool::start(size(2), size(10), priority, notify.clone()).unwrap();
+    let pool = pool.with_login_thread(size(10), priority, notify).unwrap();
+    let log_in = |now| {
+        pool.submit_login(task(0, 0, ()), now).unwrap();
+        notified.recv_timeout(TIMEOUT).unwrap();
+        pool.collect()[0].result.unwrap()
+    };
+    let normal = priority(());
+    for (now, allowed) in [(Duration::ZERO, BURST), (INTERVAL, 1), (1000 * INTERVAL, BURST)] {
+        assert!((0..allowed).all(|_| log_in(now) == normal), "{now:?}");
+        assert_eq!(log_in(now), (normal + priority::NICE).min(19), "{now:?}");
+    }
 }
 
 #[test]

@@ -1,10 +1,10 @@
 //! Password hashing with Argon2id (RFC 9106). Passwords are normalized first, so that the hash does
 //! not depend on their text encoding or line ending.
 
-use aws_lc_rs::rand;
+use aws_lc_rs::{digest, rand};
 use keycore_wire::{MAX_PASSWORD, MIN_PASSWORD, RefusalCode};
 use serde::{Deserialize, Serialize};
-use subtle::ConstantTimeEq;
+use subtle::{Choice, ConstantTimeEq};
 use zeroize::Zeroizing;
 
 use crate::denial::Denial;
@@ -17,6 +17,21 @@ pub(crate) struct PasswordHash {
     pub(crate) passes: u32,
     pub(crate) salt: [u8; 16],
     pub(crate) hash: [u8; 32],
+}
+
+impl PasswordHash {
+    /// Returns a hash that no password matches, but that takes the usual time to check.
+    pub(crate) fn dummy(cost: PasswordCost, salt: [u8; 16]) -> Self {
+        Self { memory_kib: cost.memory_kib(), passes: cost.passes(), salt, hash: [0; 32] }
+    }
+}
+
+/// The result of comparing a password with a stored hash.
+pub(crate) struct Comparison {
+    pub(crate) is_correct: Choice,
+    /// Identifies the password. It is derived from the salted Argon2id hash, so testing a guess
+    /// against it is as slow as against the stored hash.
+    pub(crate) fingerprint: [u8; 8],
 }
 
 /// Hashes a new password. Rejects one that has an invalid length or control characters.
@@ -43,36 +58,31 @@ pub(crate) fn hash(password: &[u8], cost: PasswordCost) -> Result<PasswordHash, 
     })
 }
 
-/// Whether `password` matches the hash. Both the normalized and the raw form are tried, because
+/// Whether `password` matches the hash.
+pub(crate) fn verify(stored: &PasswordHash, password: &[u8]) -> Result<bool, Denial> {
+    Ok(compare(stored, password)?.is_correct.into())
+}
+
+/// Compares `password` with the hash. Both the normalized and the raw form are tried, because
 /// older versions hashed the raw bytes, including any byte order mark and line ending. A password
 /// that is too short or too long takes as much time as any other.
-pub(crate) fn verify(stored: &PasswordHash, password: &[u8]) -> Result<bool, Denial> {
-    let raw_matches = matches(stored, password)?;
+pub(crate) fn compare(stored: &PasswordHash, password: &[u8]) -> Result<Comparison, Denial> {
     let normalized = keycore_files::password(password);
     // The number of hashes depends only on the submitted password, so timing does not reveal
     // whether the user exists.
-    Ok(if *normalized == *password {
-        raw_matches
-    } else {
-        matches(stored, &normalized)? | raw_matches
-    })
-}
-
-fn matches(stored: &PasswordHash, password: &[u8]) -> Result<bool, Denial> {
-    let password = password.get(..MAX_PASSWORD + 1).unwrap_or(password);
-    let hash = argon2id(password, stored.memory_kib, stored.passes, &stored.salt)?;
-    Ok(hash.ct_eq(&stored.hash).into())
-}
-
-/// Takes as much time as [`verify`], for a user who does not exist.
-pub(crate) fn dummy_verify(cost: PasswordCost, password: &[u8]) -> Result<(), Denial> {
-    let dummy = PasswordHash {
-        memory_kib: cost.memory_kib(),
-        passes: cost.passes(),
-        salt: [0; 16],
-        hash: [0; 32],
-    };
-    verify(&dummy, password).map(|_| ())
+    let second_form = (*normalized != *password).then_some(&normalized[..]);
+    let mut is_correct = Choice::from(0);
+    // The fingerprint covers both forms: inputs with the same truncated raw form may differ.
+    let mut hashes = digest::Context::new(&digest::SHA256);
+    for form in core::iter::once(password).chain(second_form) {
+        let form = form.get(..MAX_PASSWORD + 1).unwrap_or(form);
+        let hash = argon2id(form, stored.memory_kib, stored.passes, &stored.salt)?;
+        is_correct |= hash.ct_eq(&stored.hash);
+        hashes.update(&*hash);
+    }
+    let mut fingerprint = [0; 8];
+    fingerprint.copy_from_slice(&hashes.finish().as_ref()[..8]);
+    Ok(Comparison { is_correct, fingerprint })
 }
 
 /// Computes Argon2id with one lane.
@@ -84,7 +94,15 @@ pub(crate) fn argon2id(
 ) -> Result<Zeroizing<[u8; 32]>, Denial> {
     let failed = |error: argon2::Error| Denial::internal(format!("Argon2: {error}"));
     let parameters = argon2::Params::new(memory_kib, passes, 1, Some(32)).map_err(failed)?;
-    let mut memory = Zeroizing::new(vec![argon2::Block::default(); parameters.block_count()]);
+    let mut memory = Zeroizing::new(Vec::new());
+    memory.try_reserve_exact(parameters.block_count()).map_err(|_| {
+        let detail = format!(
+            "the engine can't allocate {} MiB for a password hash; raise its memory limit",
+            memory_kib.div_ceil(1024)
+        );
+        Denial::new(RefusalCode::Overloaded, detail.clone()).because(detail)
+    })?;
+    memory.resize(parameters.block_count(), argon2::Block::default());
     let argon2 =
         argon2::Argon2::new(argon2::Algorithm::Argon2id, argon2::Version::V0x13, parameters);
     let mut hash = Zeroizing::new([0; 32]);
@@ -105,6 +123,19 @@ mod tests {
         for wrong in [&b"correct horsf"[..], b"", b"correct horse ", &[b'a'; 200]] {
             assert!(!verify(&stored, wrong).unwrap());
         }
+    }
+
+    #[test]
+    fn a_fingerprint_depends_on_the_salt_and_on_every_form_that_is_tried() {
+        let fingerprint = |salt, end| {
+            let text = format!("\u{feff}{}{end}", "a".repeat(MAX_PASSWORD - 1));
+            let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            let stored = PasswordHash::dummy(PasswordCost::insecure_for_tests(), [salt; 16]);
+            compare(&stored, &utf16).unwrap().fingerprint
+        };
+        assert_eq!(fingerprint(1, 'x'), fingerprint(1, 'x'));
+        assert_ne!(fingerprint(1, 'x'), fingerprint(2, 'x'));
+        assert_ne!(fingerprint(1, 'x'), fingerprint(1, 'y'));
     }
 
     #[test]

@@ -4,7 +4,7 @@ use core::time::Duration;
 
 use keycore_link::device::{self, Failure};
 pub use keycore_wire::Cost;
-use keycore_wire::{DeviceName, KeyId, Refusal, Reply};
+use keycore_wire::{DeviceName, KeyId, Refusal, Reply, Request, SpkiSha256};
 use zeroize::Zeroizing;
 
 use crate::session::{Caller, SessionChange};
@@ -76,13 +76,21 @@ pub struct Job {
     pub(crate) body: Zeroizing<Vec<u8>>,
     pub(crate) caller: Caller,
     pub(crate) cost: Cost,
+    pub(crate) tls_key: Option<SpkiSha256>,
     pub(crate) device: Option<DeviceRoute>,
     pub(crate) device_reply: Option<Box<DeviceReply>>,
 }
 
 impl Job {
     pub(crate) fn new(body: &[u8], caller: Caller, cost: Cost) -> Self {
-        Self { body: Zeroizing::new(body.to_vec()), caller, cost, device: None, device_reply: None }
+        Self {
+            body: Zeroizing::new(body.to_vec()),
+            caller,
+            cost,
+            tls_key: None,
+            device: None,
+            device_reply: None,
+        }
     }
 
     pub(crate) fn with_device(self, route: DeviceRoute) -> Self {
@@ -92,6 +100,28 @@ impl Job {
     /// The kind of slow work that the job requires.
     pub fn cost(&self) -> Cost {
         self.cost
+    }
+
+    /// Whether the job checks or sets a password or another credential.
+    pub fn handles_credentials(&self) -> bool {
+        self.cost == Cost::Heavy
+            && matches!(
+                Request::decode(&self.body),
+                Ok(Request::Login(_)
+                    | Request::LoginChallenge(_)
+                    | Request::PeerLogin(_)
+                    | Request::InitializeBy(_)
+                    | Request::UnsealCluster(_)
+                    | Request::ActivateCluster(_)
+                    | Request::UserCreate(_)
+                    | Request::UserChangePassword(_)
+                    | Request::UserRegisterKey(_))
+            )
+    }
+
+    /// The key, if the job signs a handshake.
+    pub fn tls_key(&self) -> Option<SpkiSha256> {
+        self.tls_key
     }
 
     /// The device that the job needs, if any. Running such a job blocks until the device answers,

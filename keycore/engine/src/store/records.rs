@@ -43,10 +43,9 @@ pub(crate) struct User {
     pub(crate) approval_key: Option<VerifyingKey>,
     /// Counts the changes of the user's credentials. A change ends all earlier sessions.
     pub(crate) credential: u64,
-    /// Login attempts since the last correct password. Each is counted before the password is
-    /// checked.
+    /// Different wrong passwords since the last correct one.
     pub(crate) attempts: u8,
-    /// Time of the last attempt.
+    /// Time of the last attempt that did not repeat a wrong password.
     pub(crate) last_attempt: UnixMillis,
     pub(crate) created_at: UnixMillis,
     /// The request that created the user, and the admin who sent it.
@@ -58,8 +57,8 @@ impl User {
     /// `credential` of a new user.
     pub(crate) const FIRST_CREDENTIAL: u64 = 1;
 
-    /// Number of wrong passwords in a row that locks an account: "more than five", as in AWS
-    /// CloudHSM.
+    /// Number of different wrong passwords in a row that locks an account: "more than five", as in
+    /// AWS CloudHSM.
     pub(crate) const MAX_ATTEMPTS: u8 = 6;
 
     /// Creates a user without credentials.
@@ -82,6 +81,15 @@ impl User {
 
 impl Content for User {
     const KIND: Kind = Kind(2);
+}
+
+/// Fingerprints of a user's latest wrong passwords, newest first and padded with zeros. The
+/// record's id is the user's. Its size is fixed, so that it does not reveal the result of a login.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct WrongPasswords(pub(crate) [[u8; 8]; 6]);
+
+impl Content for WrongPasswords {
+    const KIND: Kind = Kind(8);
 }
 
 /// The uid whose processes on one machine log in as a user without a password.

@@ -7,16 +7,20 @@ use std::sync::atomic::Ordering;
 use keycore_audit::Peer;
 use keycore_store::RecordId;
 use keycore_wire::{Login, PeerLogin, RefusalCode, Role, UserId, UserName};
+use subtle::{Choice, ConditionallySelectable, ConstantTimeEq};
 
-use crate::crypto::password;
+use crate::crypto::password::{self, Comparison, PasswordHash};
 use crate::denial::Denial;
-use crate::lock::locked;
 use crate::options::Now;
 use crate::policy::Permission;
 use crate::session::Session;
 use crate::state::Engine;
 use crate::store::machine_uids;
-use crate::store::records::{Revocation, SINGLETON_ID, UnknownUserLogins, User};
+use crate::store::read::PlainRecord;
+use crate::store::records::{
+    Content, Revocation, SINGLETON_ID, UnknownUserLogins, User, WrongPasswords,
+};
+use crate::store::transaction::Transaction;
 use crate::store::user_index::{check_exists, find, put};
 
 /// How long an admin's account is locked after [`User::MAX_ATTEMPTS`] wrong passwords. Doubles with
@@ -25,16 +29,6 @@ const ADMIN_LOCKOUT: Duration = Duration::from_mins(15);
 
 /// Maximum time for which an admin's account is locked.
 const MAX_ADMIN_LOCKOUT: Duration = Duration::from_hours(24);
-
-/// Maximum number of polls of an apparently locked account whose attempt counter keeps changing.
-const MAX_POLLS: usize = 32;
-
-/// Number of consecutive polls without a change that confirm a lockout, if the store is shared.
-/// Another machine may be slower than this one, and its commit crosses the network.
-const STABLE_POLLS: usize = 6;
-
-/// Time after which a login attempt is assumed to have finished.
-const PASSWORD_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of revocations that one logout deletes, once their tokens have been expired for
 /// [`REVOCATION_GRACE`].
@@ -60,7 +54,6 @@ pub(crate) fn log_in(
     peer: Option<Peer>,
     now: Now,
 ) -> Result<Session, Denial> {
-    let _login_guard = engine.lock_login(request.user.as_str());
     let checked = check_password(engine, &request.user, request.password.expose(), now);
     if checked.is_err() {
         engine.login_throttle.count(peer, now);
@@ -156,145 +149,98 @@ pub(crate) fn revoke(
     })
 }
 
-/// Checks a password as [`check_once`] does. If the account appears locked, retries until the
-/// checks in progress on other replicas must have finished: each counts as a failed attempt until
-/// it succeeds. Otherwise the workers of a web server that log in concurrently at more than
-/// [`User::MAX_ATTEMPTS`] replicas would find the account locked.
+/// Hashes a password, records the result in the store, and only then reveals it. The transaction
+/// refuses a locked account, so clients learn about no more than [`User::MAX_ATTEMPTS`] wrong
+/// passwords, however many replicas there are and however many attempts come at the same time. An
+/// attempt that ends before its commit reveals nothing and does not count.
+///
+/// An unknown user name takes the same time: a hash and a commit. A locked account takes the time
+/// of the hash, too, so that such attempts can't fill the disk with audit records.
 pub(crate) fn check_password(
     engine: &Engine,
     name: &UserName,
     password: &[u8],
     now: Now,
 ) -> Result<VerifiedUser, Denial> {
-    refund_attempts(engine)?;
-    let mut last_version = None;
-    let mut unchanged_polls = 0;
-    let required = if engine.is_shared() { STABLE_POLLS } else { 1 };
-    for _ in 0..MAX_POLLS {
-        let refused = match check_once(engine, name, password, now) {
-            Err(denial) if denial.refusal.code == RefusalCode::AccountLocked => denial,
-            checked => return checked,
-        };
-        if engine.is_shared() && !engine.fetch_updates(now) {
-            return Err(Denial::unreachable());
-        }
-        let user = engine.transact(|txn| find(txn, name))?;
-        let Some(user) =
-            user.filter(|user| !now.has_passed(user.content.last_attempt, PASSWORD_CHECK_TIMEOUT))
-        else {
-            return Err(refused);
-        };
-        // The refusal took as long as a password check. An unchanged version means that no attempt
-        // succeeded or started in that time.
-        unchanged_polls = if last_version.replace(user.version) == Some(user.version) {
-            unchanged_polls + 1
-        } else {
-            0
-        };
-        if unchanged_polls == required {
-            return Err(refused);
-        }
-    }
-    check_once(engine, name, password, now)
-}
+    let find_unlocked = |txn: &mut Transaction<'_>| {
+        let user = find(txn, name)?;
+        user.map(|user| check_not_locked(&user.content, now).map(|()| user)).transpose()
+    };
+    let found = engine.transact(find_unlocked);
+    let user = found.as_ref().ok().and_then(Option::as_ref);
+    let dummy =
+        PasswordHash::dummy(engine.options.password_cost, user.map_or([0; 16], |it| it.id.0));
+    let stored = user.and_then(|user| user.content.password.as_ref());
+    let comparison = password::compare(stored.unwrap_or(&dummy), password)?;
+    let salt = stored.map(|stored| stored.salt);
+    found?;
 
-/// Counts the attempt in the store, then checks the password, and resets the counter if it was
-/// right. So no more than [`User::MAX_ATTEMPTS`] wrong passwords are ever checked, however many
-/// replicas there are and however many attempts come at the same time. An admin gets one more
-/// attempt after each lockout period.
-///
-/// An unknown user name takes the same time: a write and a hash. A locked account takes the time of
-/// the hash, too, so that such attempts can't fill the disk with audit records.
-fn check_once(
-    engine: &Engine,
-    name: &UserName,
-    password: &[u8],
-    now: Now,
-) -> Result<VerifiedUser, Denial> {
-    let counted = engine.transact(|txn| {
-        let Some(mut user) = find(txn, name)? else {
-            let counter = txn.load::<UnknownUserLogins>(SINGLETON_ID)?;
-            let count = counter.as_ref().map_or(0, |counter| counter.content.count) + 1;
-            txn.put(
-                SINGLETON_ID,
-                counter.map(|counter| counter.version),
-                &UnknownUserLogins { count },
-                Vec::new(),
-                None,
-            )?;
-            return Ok(None);
+    let recorded = engine.transact(|txn| {
+        let Some(mut user) = find_unlocked(txn)? else {
+            return count_unknown_user(txn).map(|()| None);
         };
-        check_not_locked(&user.content, now)?;
-        user.content.attempts = user.content.attempts.saturating_add(1);
-        user.content.last_attempt = now.wall;
-        put(txn, UserId(user.id.0), Some(user.version), &user.content)?;
+        if user.content.password.as_ref().map(|stored| stored.salt) != salt {
+            let detail = "the password was changed while it was being checked; try again";
+            return Err(Denial::new(RefusalCode::Overloaded, detail));
+        }
+        record_attempt(txn, &mut user, &comparison, now)?;
         Ok(Some(user))
-    });
-    let stored = match &counted {
-        Ok(Some(user)) => user.content.password.as_ref(),
-        _ => None,
+    })?;
+    let Some(PlainRecord { id, content: user, .. }) = recorded else {
+        return Err(Denial::bad_credentials("no such user"));
     };
-    let is_correct = match stored {
-        Some(stored) => {
-            engine.password_checks.fetch_add(1, Ordering::Relaxed);
-            password::verify(stored, password)?
-        }
-        None => {
-            password::dummy_verify(engine.options.password_cost, password)?;
-            false
-        }
-    };
-    let Some(user) = counted? else { return Err(Denial::bad_credentials("no such user")) };
-    if !is_correct {
-        return Err(Denial::bad_credentials(
-            match (&user.content.password, user.content.attempts) {
-                (None, _) => "the user has no password",
-                (_, User::MAX_ATTEMPTS..) => "wrong password; the account is locked now",
-                _ => "wrong password",
-            },
-        ));
+    if user.password.is_none() {
+        return Err(Denial::bad_credentials("the user has no password"));
     }
-    let credential = user.content.credential;
-    let reset = engine.transact(|txn| {
-        let current = txn.load::<User>(user.id)?;
-        let Some(mut current) = current.filter(|record| record.content.credential == credential)
-        else {
-            return Err(Denial::bad_credentials(
-                "the user was deleted or the credentials changed meanwhile",
-            ));
-        };
-        current.content.attempts = 0;
-        put(txn, UserId(current.id.0), Some(current.version), &current.content)
-    });
-    if reset.is_err() {
-        locked(&engine.pending_refunds).insert(UserId(user.id.0), credential);
+    engine.password_checks.fetch_add(1, Ordering::Relaxed);
+    if !bool::from(comparison.is_correct) {
+        return Err(Denial::bad_credentials(match user.attempts {
+            User::MAX_ATTEMPTS.. => "wrong password; the account is locked now",
+            _ => "wrong password",
+        }));
     }
-    reset?;
-    let second_factor = user.content.second_factor.is_some();
-    Ok(VerifiedUser { id: UserId(user.id.0), credential, second_factor })
+    let second_factor = user.second_factor.is_some();
+    Ok(VerifiedUser { id: UserId(id.0), credential: user.credential, second_factor })
 }
 
-/// Refunds attempts whose password was correct, but whose counter could not be reset because the
-/// store failed. Otherwise an outage during a burst of logins would lock the user out.
-pub(crate) fn refund_attempts(engine: &Engine) -> Result<(), Denial> {
-    loop {
-        let next = locked(&engine.pending_refunds).extract_if(|_, _| true).next();
-        let Some((id, credential)) = next else { return Ok(()) };
-        let refunded = engine.transact(|txn| match txn.load::<User>(RecordId(id.0))? {
-            Some(mut user)
-                if user.content.credential == credential && user.content.attempts > 0 =>
-            {
-                user.content.attempts -= 1;
-                put(txn, id, Some(user.version), &user.content)
-            }
-            _ => Ok(()),
-        });
-        // A damaged record must not keep other users from logging in.
-        if refunded.as_ref().is_err_and(|denial| denial.refusal.code != RefusalCode::Internal) {
-            locked(&engine.pending_refunds).insert(id, credential);
-            return refunded;
-        }
+/// Counts a new wrong password, or resets the count after the right one. Repeating a wrong password
+/// is no guess, and changes nothing: a server with an outdated one must not lock out the others.
+///
+/// All three cases write the same records, without branches. Otherwise a store that refuses the
+/// commit would let a client test passwords that are never counted.
+fn record_attempt(
+    txn: &mut Transaction<'_>,
+    user: &mut PlainRecord<User>,
+    &Comparison { is_correct, fingerprint }: &Comparison,
+    now: Now,
+) -> Result<(), Denial> {
+    // A damaged list is replaced. Its passwords then count once more.
+    let version = txn.load_sealed(WrongPasswords::KIND, user.id)?.map(|record| record.version);
+    let known = txn.load::<WrongPasswords>(user.id).ok().flatten();
+    let WrongPasswords(mut wrong) = known.map(|known| known.content).unwrap_or_default();
+    let is_new = !wrong.iter().fold(Choice::from(0), |found, it| found | it.ct_eq(&fingerprint));
+
+    let mut extended = wrong;
+    extended.rotate_right(1);
+    extended[0] = fingerprint;
+    for (byte, new) in wrong.as_flattened_mut().iter_mut().zip(extended.as_flattened()) {
+        byte.conditional_assign(new, is_new);
+        byte.conditional_assign(&0, is_correct);
     }
+    let User { attempts, last_attempt, .. } = &mut user.content;
+    *attempts = attempts.saturating_add(is_new.unwrap_u8());
+    attempts.conditional_assign(&0, is_correct);
+    last_attempt.0.conditional_assign(&now.wall.0, is_new);
+
+    txn.put(user.id, version, &WrongPasswords(wrong), Vec::new(), None)?;
+    put(txn, UserId(user.id.0), Some(user.version), &user.content)
+}
+
+fn count_unknown_user(txn: &mut Transaction<'_>) -> Result<(), Denial> {
+    let counter = txn.load::<UnknownUserLogins>(SINGLETON_ID)?;
+    let count = counter.as_ref().map_or(0, |counter| counter.content.count) + 1;
+    let version = counter.map(|counter| counter.version);
+    txn.put(SINGLETON_ID, version, &UnknownUserLogins { count }, Vec::new(), None)
 }
 
 /// Refuses a locked account. It stays locked until an admin sets a new password. An admin's account

@@ -85,7 +85,6 @@ pub(crate) fn register(
         let Some(current) = &request.current else {
             return Err(Denial::bad_credentials("no current password was given"));
         };
-        let _login_guard = engine.lock_login(user.name.as_str());
         let VerifiedUser { credential, .. } =
             login::check_password(engine, &user.name, current.expose(), now)?;
         credential

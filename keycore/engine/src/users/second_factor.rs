@@ -49,7 +49,6 @@ pub(crate) fn challenge(
     peer: Option<Peer>,
     now: Now,
 ) -> Result<Challenge, Denial> {
-    let _login_guard = engine.lock_login(request.user.as_str());
     let checked = login::check_password(engine, &request.user, request.password.expose(), now);
     if checked.is_err() {
         engine.login_throttle.count(peer, now);

@@ -35,8 +35,8 @@ fn a_reset_unlocks_the_admin_ends_its_sessions_and_works_once() {
     let (world, first) = World::active();
     let second = world.replica(1);
     let mut session = second.client_of("root");
-    for _ in 0..6 {
-        first.client().login("root", "a wrong password").unwrap_err();
+    for n in 0..6 {
+        first.client().login("root", &format!("guess {n}")).unwrap_err();
     }
     let locked = first.client().login("root", PASSWORD).unwrap_err();
     assert_eq!(locked.code, RefusalCode::AccountLocked);

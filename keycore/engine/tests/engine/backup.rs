@@ -200,8 +200,8 @@ fn a_restored_cluster_has_the_same_keys_users_and_policies() {
     let by_id = KeyFilter::WithId(given.id.clone().unwrap());
     web.call(&SetGivenNames { key: key.id, names: given }).unwrap();
     let certificate = web.call(&objects::certificate(b"given", "", b"der")).unwrap();
-    for _ in 0..6 {
-        assert!(old.client().login("web", "a wrong password").is_err());
+    for n in 0..6 {
+        assert!(old.client().login("web", &format!("guess {n}")).is_err());
     }
     old.engine.checkpoint_audit(old.now()).unwrap();
     let anchored = old.client_of("root").call(&AuditAnchors).unwrap();

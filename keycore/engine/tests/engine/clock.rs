@@ -173,9 +173,9 @@ fn a_clock_jump_causes_no_lockout() {
     let (world, replica) = World::active();
     let mut root = replica.client_of("root");
     world.set_clock_offset(60 * DAY);
-    for _ in 0..6 {
+    for n in 0..6 {
         assert_eq!(
-            replica.client().login("root", "wrong one").unwrap_err().code,
+            replica.client().login("root", &format!("guess {n}")).unwrap_err().code,
             RefusalCode::BadCredentials
         );
     }

@@ -102,6 +102,30 @@ fn concurrent_valid_logins_on_many_replicas_cause_no_lockout() {
 }
 
 #[test]
+fn a_repeated_wrong_password_counts_once_on_all_replicas() {
+    let (world, first) = World::active();
+    let try_outdated_passwords = || {
+        for number in 1..=7 {
+            // A new replica knows only what is in the store.
+            let replica = world.replica(number);
+            for n in 0..5 {
+                let refusal = replica.client().login("web", &format!("outdated {n}")).unwrap_err();
+                assert_eq!(refusal.code, RefusalCode::BadCredentials);
+            }
+        }
+    };
+    try_outdated_passwords();
+    first.client().login("web", PASSWORD).unwrap();
+    // Repeats don't reset the count either.
+    try_outdated_passwords();
+    assert_eq!(
+        first.client().login("web", "a guess").unwrap_err().code,
+        RefusalCode::BadCredentials
+    );
+    assert_eq!(first.client().login("web", PASSWORD).unwrap_err().code, RefusalCode::AccountLocked);
+}
+
+#[test]
 fn failed_logins_are_throttled_per_peer() {
     let (world, replica) = World::active();
     let mut guesser = client_of_uid(&replica, 1234);
@@ -161,9 +185,9 @@ fn admin_lockouts_expire_and_crypto_user_lockouts_do_not() {
     let (world, replica) = World::active();
     let mut client = replica.client();
     for user in ["root", "web"] {
-        for _ in 0..6 {
+        for n in 0..6 {
             assert_eq!(
-                client.login(user, "wrong one").unwrap_err().code,
+                client.login(user, &format!("guess {n}")).unwrap_err().code,
                 RefusalCode::BadCredentials
             );
         }
@@ -181,10 +205,13 @@ fn admin_lockouts_expire_and_crypto_user_lockouts_do_not() {
         world.advance(Duration::from_millis(1));
         if wrong {
             assert_eq!(
-                client.login("root", "wrong one").unwrap_err().code,
+                client.login("root", &format!("guess {lockout_mins}")).unwrap_err().code,
                 RefusalCode::BadCredentials
             );
         } else {
+            // A repeated password does not use up the attempt.
+            let repeated = client.login("root", "guess 60").unwrap_err();
+            assert_eq!(repeated.code, RefusalCode::BadCredentials);
             client.login("root", PASSWORD).unwrap();
         }
     }

@@ -15,7 +15,7 @@ use proptest::prelude::*;
 use crate::harness::{Client, Replica, World, generate, name, random_key, secret};
 
 /// Wrong passwords in a row that lock an account.
-const MAX_WRONG_PASSWORDS: u8 = 6;
+const MAX_WRONG_PASSWORDS: usize = 6;
 
 /// Number of connections. Even ones go to the first replica, odd ones to the second.
 const CONNECTIONS: usize = 4;
@@ -107,7 +107,7 @@ struct Account {
     password: u8,
     /// Changes with each new password or re-created user, which invalidates earlier sessions.
     credential: u32,
-    failed_logins: u8,
+    wrong_passwords: BTreeSet<u8>,
     keys: BTreeMap<u8, KeyId>,
 }
 
@@ -134,7 +134,7 @@ impl Model {
             role,
             password: 0,
             credential: self.credential_counter,
-            failed_logins: 0,
+            wrong_passwords: BTreeSet::new(),
             keys: BTreeMap::new(),
         };
         self.users.insert(user, account);
@@ -150,22 +150,22 @@ impl Model {
 
     fn check_password(&mut self, user: u8, password: u8) -> Result<&mut Account, RefusalCode> {
         let account = self.users.get_mut(&user).ok_or(RefusalCode::BadCredentials)?;
-        if account.failed_logins >= MAX_WRONG_PASSWORDS {
+        if account.wrong_passwords.len() >= MAX_WRONG_PASSWORDS {
             return Err(RefusalCode::AccountLocked);
         }
         if account.password != password {
-            account.failed_logins += 1;
+            account.wrong_passwords.insert(password);
             return Err(RefusalCode::BadCredentials);
         }
-        account.failed_logins = 0;
+        account.wrong_passwords.clear();
         Ok(account)
     }
 
     fn set_password(&mut self, user: u8, new: u8) -> Result<u32, RefusalCode> {
         self.credential_counter += 1;
         let account = self.users.get_mut(&user).ok_or(RefusalCode::NotFound)?;
-        (account.password, account.failed_logins, account.credential) =
-            (new, 0, self.credential_counter);
+        (account.password, account.wrong_passwords, account.credential) =
+            (new, BTreeSet::new(), self.credential_counter);
         Ok(self.credential_counter)
     }
 
@@ -368,8 +368,10 @@ impl Replicas {
 
     /// Checks that every replica gives every user the right keys at the end.
     fn assert_matches_model(&self, model: &Model) {
-        for (user, account) in
-            model.users.iter().filter(|(_, account)| account.failed_logins < MAX_WRONG_PASSWORDS)
+        for (user, account) in model
+            .users
+            .iter()
+            .filter(|(_, account)| account.wrong_passwords.len() < MAX_WRONG_PASSWORDS)
         {
             for replica in &self.replicas {
                 let mut client = replica.client();

@@ -203,8 +203,9 @@ fn at_most_six_wrong_passwords_are_checked_despite_network_faults() {
             } else {
                 Partition::RepliesOnly
             });
-            let guesses = cluster.engines.iter().map(|engine| {
-                Box::new(move || drop(engine.client().login("web", "a wrong password"))) as _
+            let guesses = cluster.engines.iter().enumerate().map(|(n, engine)| {
+                let guess = format!("guess {round} {n}");
+                Box::new(move || drop(engine.client().login("web", &guess))) as _
             });
             cluster.network.run_concurrently(guesses.collect());
             machine.partition(Partition::None);
@@ -215,7 +216,7 @@ fn at_most_six_wrong_passwords_are_checked_despite_network_faults() {
         assert_eq!(refused.code, RefusalCode::AccountLocked, "seed {seed}");
         max_checks = max_checks.max(checks() - before);
     }
-    // An attempt whose commit timed out counts as failed, but its password is not checked.
+    // An attempt whose commit timed out may count, but its result is not revealed.
     assert_eq!(max_checks, 6);
 }
 
@@ -391,24 +392,44 @@ impl<F: Fn() -> Option<CommitOutcome> + Send + Sync> Link for InterceptedLink<F>
 }
 
 #[test]
-fn an_outage_during_valid_logins_causes_no_permanent_lockout() {
+fn a_login_without_a_commit_neither_counts_nor_reveals_its_result() {
     let cluster = Cluster::active(1);
-    let interrupted = |index| {
-        // The first commit counts the attempt, and the second would reset it.
-        let commits = AtomicU32::new(0);
-        let fail = move || {
-            (commits.fetch_add(1, Ordering::SeqCst) == 1).then_some(CommitOutcome::Unreachable)
-        };
-        let link = Sharing::new(Box::new(InterceptedLink(Arc::clone(&cluster.links[1]), fail)));
-        let replica = cluster.open(1, index, &link, Some(UNSEAL_SECRET)).unwrap();
-        replica.client().login("web", PASSWORD).unwrap_err();
-        replica
+    let log_in = |password| cluster.engines[0].client().login("web", password);
+    log_in("guess 0").unwrap_err();
+    let commits = Arc::new(AtomicU32::new(0));
+    let counter = Arc::clone(&commits);
+    let fail = move || {
+        counter.fetch_add(1, Ordering::SeqCst);
+        Some(CommitOutcome::Unreachable)
     };
-    let replicas: Vec<_> = (1..=6).map(interrupted).collect();
-    let log_in = || cluster.engines[0].client().login("web", PASSWORD);
-    assert_eq!(log_in().unwrap_err().code, RefusalCode::AccountLocked);
-    replicas[0].engine.run_maintenance(replicas[0].now()).unwrap();
-    log_in().unwrap();
+    let link = Sharing::new(Box::new(InterceptedLink(Arc::clone(&cluster.links[1]), fail)));
+    let replica = cluster.open(1, 1, &link, Some(UNSEAL_SECRET)).unwrap();
+    let interrupted = |password: &str| {
+        let refusal = replica.client().login("web", password).unwrap_err();
+        (refusal, commits.swap(0, Ordering::SeqCst))
+    };
+    for n in 0..8 {
+        let right = interrupted(PASSWORD);
+        assert_eq!((right.0.code, right.1), (RefusalCode::StoreUnavailable, 1));
+        assert_eq!(interrupted(&format!("guess {n}")), right);
+    }
+    log_in(PASSWORD).unwrap();
+}
+
+/// However long the others take, logins in progress are no failed attempts.
+#[test]
+fn stalled_valid_logins_cause_no_lockout() {
+    let cluster = Cluster::active(1);
+    for index in 1..=7 {
+        // The replica stops after its first commit.
+        let commits = AtomicU32::new(0);
+        let stall = move || {
+            (commits.fetch_add(1, Ordering::SeqCst) > 0).then_some(CommitOutcome::Unreachable)
+        };
+        let link = Sharing::new(Box::new(InterceptedLink(Arc::clone(&cluster.links[1]), stall)));
+        let replica = cluster.open(1, index, &link, Some(UNSEAL_SECRET)).unwrap();
+        replica.client().login("web", PASSWORD).unwrap();
+    }
 }
 
 #[test]

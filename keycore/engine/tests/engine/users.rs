@@ -125,14 +125,17 @@ fn a_password_change_needs_the_current_one_and_ends_other_sessions() {
 fn six_wrong_passwords_lock_until_an_admin_sets_a_new_one() {
     let (_world, replica) = World::active();
     let mut client = replica.client();
-    for _ in 0..5 {
-        assert_eq!(client.login("web", "wrong one").unwrap_err().code, RefusalCode::BadCredentials);
+    for n in 0..5 {
+        assert_eq!(
+            client.login("web", &format!("guess {n}")).unwrap_err().code,
+            RefusalCode::BadCredentials
+        );
     }
     client.login("web", PASSWORD).unwrap();
     // A password that ends in a line end is tried in two forms, which count as one attempt.
-    for _ in 0..6 {
+    for n in 0..6 {
         assert_eq!(
-            client.login("web", "wrong one\r\n").unwrap_err().code,
+            client.login("web", &format!("guess {n}\r\n")).unwrap_err().code,
             RefusalCode::BadCredentials
         );
     }
@@ -157,7 +160,9 @@ fn parallel_guesses_over_all_replicas_share_one_counter() {
                 let replica = if thread % 2 == 0 { &first } else { &second };
                 scope.spawn(move || {
                     let mut client = replica.client();
-                    [(); 2].map(|()| client.login("web", "wrong one").unwrap_err().code)
+                    [0, 1].map(|n| {
+                        client.login("web", &format!("guess {thread} {n}")).unwrap_err().code
+                    })
                 })
             })
             .collect();
@@ -197,8 +202,8 @@ fn an_unknown_user_gets_the_same_refusal_as_a_wrong_password() {
 #[expect(clippy::disallowed_methods, reason = "the test measures the real duration of a hash")]
 fn login_to_a_locked_account_still_computes_a_hash() {
     let (world, cheap) = World::active();
-    for _ in 0..6 {
-        cheap.client().login("web", "wrong one").unwrap_err();
+    for n in 0..6 {
+        cheap.client().login("web", &format!("guess {n}")).unwrap_err();
     }
     let expensive =
         world.open_with(world.store(), world.store(), 1, 7, PasswordCost::default()).unwrap();

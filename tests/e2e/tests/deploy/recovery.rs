@@ -65,8 +65,10 @@ fn a_forgotten_password_and_a_lost_second_factor_are_recovered() {
     machine.run(&register).success();
     let as_admin = "hsm --user admin session list";
     machine.run(as_admin).success();
-    machine.run(&format!("umask 077; echo {TYPED} >/root/hsm-admin.password")).success();
-    let guesses = machine.run(&format!("for n in 1 2 3 4 5 6 7; do {ADMIN} login; done"));
+    let guesses = machine.run(&format!(
+        "umask 077; for n in 1 2 3 4 5 6 ''; do \
+         echo {TYPED}$n >/root/hsm-admin.password; {ADMIN} login; done"
+    ));
     assert!(guesses.stderr.contains("too many wrong passwords"), "{guesses:?}");
 
     // Neither the socket nor the store is enough, and neither is the secret without the store.
