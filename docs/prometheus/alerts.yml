@@ -20,6 +20,20 @@ groups:
         expr: rate(hsm_proxy_signature_failures_total[5m]) > 0
         labels: {severity: critical}
         annotations: {summary: Signatures time out or are refused. See the proxy's log.}
+      - alert: LoginFailing
+        expr: hsm_proxy_login_failing == 1
+        labels: {severity: critical}
+        annotations: {summary: Signing stops when the session ends. /readyz has the time left.}
+      - alert: Overloaded
+        expr: hsm_proxy_findings{kind="overload"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: Handshakes are refused for lack of capacity. /readyz names the site.}
+      - alert: ConnectionLimitReached
+        expr: hsm_proxy_findings{kind="connection-limit"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: New clients wait or are refused. /readyz names the limit.}
       - alert: CertificateLookupsFailing
         expr: rate(hsm_proxy_certificate_lookups_total{result="unusable"}[5m]) > 0
         labels: {severity: warning}
@@ -110,6 +124,11 @@ groups:
         expr: hsm_proxy_engine_up == 0
         labels: {severity: warning}
         annotations: {summary: The proxy can't use an engine. /readyz has the reason.}
+      - alert: EngineSlow
+        expr: hsm_proxy_findings{kind="engine-slow"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: An engine is much slower than the others. /readyz names it.}
       - alert: EngineWarning
         expr: hsm_proxy_engine_warning == 1
         labels: {severity: warning}
@@ -162,6 +181,10 @@ groups:
         expr: hsm_kms_usable_engines == 0
         labels: {severity: critical}
         annotations: {summary: The gateway can't use any engine. Run hsm-kms check.}
+      - alert: KmsLoginFailing
+        expr: hsm_kms_login_failing == 1
+        labels: {severity: critical}
+        annotations: {summary: Requests fail when the session ends. Run hsm-kms check.}
       - alert: KmsRequestsFailing
         expr: rate(hsm_kms_request_seconds_count{outcome="failed"}[5m]) > 0
         labels: {severity: critical}
@@ -206,6 +229,10 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: A status or a Gateway's proxies can't be updated. See /readyz.}
+      - alert: ControllerLoginFailing
+        expr: hsm_gateway_login_failing == 1
+        labels: {severity: warning}
+        annotations: {summary: The controller can't log in to the engines. See its log.}
       - alert: ControllerFileUnusable
         expr: >-
           hsm_gateway_unusable_tls_files + hsm_gateway_unusable_credential_files

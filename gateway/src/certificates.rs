@@ -87,6 +87,7 @@ impl Certificates {
         let observe = |event| self.0.records.observe(event);
         tokio::select! {
             () = supervisor.run(roles) => {}
+            () = self.0.engines.retry_logins() => {}
             () = self.source().follow(self.0.client.clone(), health, observe) => {}
         }
     }
@@ -105,6 +106,8 @@ impl Certificates {
         self.0.reports.write_metrics(page);
         page.gauge("hsm_gateway_unusable_credential_files", "Files in [hsm] that can't be used.")
             .value(self.0.engines.unusable_files());
+        page.gauge("hsm_gateway_login_failing", "Whether the controller can't get a new session.")
+            .value(u8::from(self.0.engines.is_login_failing()));
     }
 }
 

@@ -44,7 +44,11 @@ labels! {
         UpstreamDown = "upstream-down",
         Store = "store",
         Device = "device",
+        LoginFailing = "login-failing",
+        Overload = "overload",
+        ConnectionLimit = "connection-limit",
         EngineDown = "engine-down",
+        EngineSlow = "engine-slow",
         EngineWarning = "engine-warning",
         ConfigBehind = "config-behind",
         Stale = "stale",
@@ -106,7 +110,15 @@ impl Kind {
             Self::UpstreamDown => "repair at least one of its servers, or stop draining one",
             Self::Store => "run `hsm-engine store status` on the engine's machine",
             Self::Device => "check the device, and the log of its hsm-device-link",
+            Self::LoginFailing => {
+                "fix the cause, and don't restart the proxy before `hsm-proxy check` succeeds"
+            }
             Self::EngineDown => "check that hsm-engine runs and is unsealed, and see its log",
+            Self::Overload => {
+                "add cores to the engines or the proxy, whichever is busy, or use a faster key"
+            }
+            Self::ConnectionLimit => "raise the limit if there is memory for it, or add a proxy",
+            Self::EngineSlow => "check the engine's CPU quota, its memory and the network to it",
             Self::EngineWarning => "run `hsm cluster info` to confirm the repair",
             Self::ConfigBehind => "run `hsm-proxy reload`, which gives the reason",
             Self::Stale => "fix the new certificate before you restart or delete the previous key",

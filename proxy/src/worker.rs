@@ -4,6 +4,7 @@
 mod client;
 mod datagrams;
 mod drain;
+mod first_login;
 pub(crate) mod listener;
 mod passthrough;
 mod stream;
@@ -37,7 +38,7 @@ use crate::forward::reload::{Settings, SettingsSource};
 use crate::forward::{Forwarder, NewConnection, Role};
 use crate::generation::Generation;
 use crate::http::compression::Encoder;
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, Shortage};
 use crate::observe::access_log::{RelayEntry, WorkerLog};
 use crate::observe::traces::{Exporters, Tracer};
 use crate::peers::connection::ClientConnection;
@@ -86,6 +87,7 @@ pub(crate) struct Shared {
     pub(crate) connections: Capacity,
     /// Limits the number of handshakes.
     pub(crate) fibers: Capacity,
+    pub(crate) budget: Arc<SigningBudget>,
     pub(crate) log_throttles: LogThrottles,
     pub(crate) drain_rounds: DrainRounds,
     /// Each worker holds a receiver until its drain has ended.
@@ -326,7 +328,7 @@ impl SettingsSource for Worker {
 impl Worker {
     fn new(shared: Arc<Shared>, shutdown: Shutdown) -> Rc<Self> {
         let metrics = &shared.metrics;
-        let budget = SigningBudget::new(shared.engine_status.workers(), Arc::clone(metrics));
+        let budget = Arc::clone(&shared.budget);
         let stacks = StackPool::new(MAX_IDLE_STACKS);
         spawn_local(release_memory(stacks.clone()));
         let handshaker =
@@ -527,6 +529,9 @@ impl Worker {
         // This has succeeded before, when the socket was added.
         let Ok(address) = listener.local_addr() else { return };
         let listener_info = ListenerInfo::new(kind, address, &listener);
+        if kind == ListenerKind::Tls {
+            self.await_first_login(&mut stop).await;
+        }
         loop {
             let accepted = tokio::select! {
                 biased;
@@ -549,6 +554,7 @@ impl Worker {
                             "can't accept connections; raise \
                             LimitNOFILE?");
                     }
+                    self.shared.metrics.shortages.record(Shortage::Descriptors);
                     sleep(ACCEPT_BACKOFF).await;
                 }
                 // The client has disconnected before it was accepted, which does not affect other
@@ -596,7 +602,9 @@ impl Worker {
                 "limits.connections is reached: new connections wait"
             );
         }
-        connections.acquire().await.ok()
+        let metrics = &self.shared.metrics;
+        metrics.connections.limited();
+        metrics.shortages.during(Shortage::Connections, connections.acquire()).await.ok()
     }
 }
 

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keycore_client::{CredentialFiles, Error as ClientError, Pool};
+use keycore_client::{CredentialFiles, Error as ClientError, Identity, Pool};
 use keycore_wire::{AuditContext, Hash, KeyId, Operation, SignData, SignInContext, SignMechanism};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout_at};
@@ -39,6 +39,7 @@ type DateKeySlot = Rc<Mutex<Option<(Option<Rc<DateKey>>, Instant)>>>;
 pub(crate) struct Gateway {
     pub(crate) config: Config,
     pub(crate) pool: Pool,
+    pub(crate) identity: Arc<Identity>,
     pub(crate) credential_files: Arc<CredentialFiles>,
     pub(crate) side_jobs: Rc<SideJobs>,
     records: records::Cache,
@@ -51,9 +52,10 @@ pub(crate) struct Gateway {
 impl Gateway {
     /// Starts connecting to the engines, which need not be running yet.
     pub(crate) fn start(config: Config) -> core::result::Result<Rc<Self>, EnginesError> {
-        let (pool, credential_files) = engines::connect(&config.hsm)?;
+        let (pool, identity, credential_files) = engines::connect(&config.hsm)?;
         Ok(Rc::new(Self {
             pool,
+            identity,
             credential_files,
             side_jobs: Rc::default(),
             config,

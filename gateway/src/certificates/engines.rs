@@ -21,6 +21,9 @@ use super::error::CertificateError;
 /// Timeout for connecting, and for each request.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How often a failed login is repeated while no certificate needs the engines.
+const LOGIN_RETRY_INTERVAL: Duration = Duration::from_mins(1);
+
 /// Each connection needs a thread while it is in use.
 const MAX_CONNECTIONS: usize = 8;
 
@@ -78,6 +81,23 @@ impl Engines {
 
     pub(super) fn unusable_files(&self) -> usize {
         self.files.problems().len()
+    }
+
+    pub(super) fn is_login_failing(&self) -> bool {
+        self.identity.login_failure(Instant::now()).is_some()
+    }
+
+    /// Logs and repeats a failed login, so that its alert ends after the repair. Never returns.
+    pub(super) async fn retry_logins(&self) {
+        loop {
+            tokio::time::sleep(LOGIN_RETRY_INTERVAL).await;
+            if let Some(failure) = self.identity.login_failure(Instant::now()) {
+                tracing::warn!(%failure, "can't log in to the engines");
+                // Only a new connection logs in.
+                self.lock_idle().clear();
+                let _recorded_by_the_identity = self.run(|_| Ok(())).await;
+            }
+        }
     }
 
     /// Runs `job` with a connection, on a blocking thread.

@@ -31,6 +31,7 @@ pub struct CredentialFiles {
     /// Whether the certificate in use was valid under the CA when it was loaded. If not, a
     /// replacement need not be either: the engines may trust another CA than the client does.
     is_verified: AtomicBool,
+    is_password_refused: AtomicBool,
     problems: Mutex<Vec<String>>,
     /// The start of the check that is in progress.
     poll_started: Mutex<Option<Instant>>,
@@ -48,6 +49,7 @@ impl CredentialFiles {
             name,
             access: OnceLock::new(),
             is_verified: AtomicBool::new(false),
+            is_password_refused: AtomicBool::new(false),
             problems: Mutex::default(),
             poll_started: Mutex::default(),
             watcher: Once::new(),
@@ -89,6 +91,15 @@ impl CredentialFiles {
     /// Returns why files can't be used in their current state.
     pub fn problems(&self) -> Vec<String> {
         let mut problems = self.lock_problems().clone();
+        if let Some(path) = &self.password
+            && self.is_password_refused.load(Relaxed)
+        {
+            problems.push(format!(
+                "the engines refuse the password in {}, so the previous one stays in use; correct \
+                 the file before a restart",
+                path.display()
+            ));
+        }
         if self.lock_poll_started().is_some_and(|start| start.elapsed() > POLL_TIMEOUT) {
             problems.push("a file in [hsm] doesn't respond: check its file system".to_owned());
         }
@@ -109,6 +120,7 @@ impl CredentialFiles {
             while let Some(files) = files.upgrade() {
                 *files.lock_poll_started() = Some(Instant::now());
                 files.poll(&identity, &mut checked);
+                files.is_password_refused.store(identity.is_file_refused(), Relaxed);
                 *files.lock_poll_started() = None;
                 drop(files);
                 std::thread::sleep(POLL_INTERVAL);

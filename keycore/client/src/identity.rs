@@ -14,17 +14,23 @@ use subtle::ConstantTimeEq;
 
 use crate::endpoint::Endpoint;
 
+mod failure;
 mod password_file;
 #[cfg(test)]
 mod tests;
 
+pub use failure::LoginFailure;
+use failure::PendingLogin;
 pub use password_file::{
     IdentityError, PasswordSource, password_credential, read_password, read_password_file,
 };
 
-/// The initial backoff after a wrong password. It doubles each time, so that a retrying server does
-/// not lock the account.
+/// The initial backoff after a wrong password. It doubles each time, because older engines count
+/// every repetition toward a lockout.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(60);
+
+/// A server's backoff while its account is locked. Such logins don't count as attempts.
+const LOCKED_BACKOFF: Duration = Duration::from_secs(10);
 
 /// The backoff after an engine has throttled the login. The engine's count of failed logins decays
 /// by one per second.
@@ -82,6 +88,8 @@ struct State {
     accepted: Option<Secret>,
     /// Whether the next login uses `accepted`, because the file's password was refused.
     uses_accepted: bool,
+    /// Whether the last successful login used `accepted`, and the file has not changed since.
+    is_file_refused: bool,
     /// Whether the password was replaced during the login in flight, whose result then says nothing
     /// about it.
     is_login_outdated: bool,
@@ -99,6 +107,7 @@ struct State {
     /// Whether a remote connection is waiting for the token of a local login by uid.
     is_token_wanted: bool,
     refused: Option<LoginBackoff>,
+    pending: Option<PendingLogin>,
 }
 
 struct Token {
@@ -388,6 +397,9 @@ impl Identity {
         {
             return fallback.unwrap_or(Credential::Refused(refused.refusal.clone()));
         }
+        if state.can_log_in() {
+            state.pending.get_or_insert(PendingLogin::new(now));
+        }
         let permit =
             || LoginPermit { identity: Arc::clone(self), is_fallback: false, overdue_at: None };
         match (&self.user, if state.uses_accepted { &state.accepted } else { &state.password }) {
@@ -441,6 +453,9 @@ impl Identity {
                 None => {}
             }
         }
+        if renew_at.is_none_or(|time| now < time) {
+            state.pending = None;
+        }
         state.next_serial += 1;
         state.token = Some(Token {
             secret: grant.token.0,
@@ -463,6 +478,8 @@ impl Identity {
         let mut state = self.state();
         if state.token.as_ref().is_some_and(|token| token.serial == serial) {
             state.token = None;
+            // Unlocking an account ends its sessions, so waiting would now cause an outage.
+            state.refused.take_if(|it| it.refusal.code == RefusalCode::AccountLocked);
             if !state.can_log_in() {
                 state.refused = Some(LoginBackoff {
                     refusal: refusal.clone(),
@@ -492,6 +509,7 @@ impl Identity {
                 let backoff = (previous * 2).min(MAX_BACKOFF);
                 (backoff, backoff)
             }
+            (RefusalCode::AccountLocked, _) if state.is_server => (LOCKED_BACKOFF, INITIAL_BACKOFF),
             _ => (INITIAL_BACKOFF, INITIAL_BACKOFF),
         };
         state.refused = Some(LoginBackoff { refusal: refusal.clone(), until: now + wait, backoff });
@@ -576,6 +594,7 @@ impl State {
         self.file_stamp = Some(file_stamp);
         self.refused = None;
         self.uses_accepted = false;
+        self.is_file_refused = false;
         self.is_login_outdated = self.is_permit_held || !self.overdue.is_empty();
     }
 
@@ -608,6 +627,7 @@ impl State {
             is_watched: false,
             accepted: None,
             uses_accepted: false,
+            is_file_refused: false,
             is_login_outdated: false,
             fallback_refused_until: None,
             file_stamp: None,
@@ -618,6 +638,7 @@ impl State {
             overdue: Vec::new(),
             is_token_wanted: false,
             refused: None,
+            pending: None,
         }
     }
 }
@@ -645,6 +666,7 @@ impl LoginPermit {
         }
         let mut state = self.identity.state();
         state.refused = None;
+        state.is_file_refused = state.uses_accepted;
         // The next login tries the file again, whose password may be valid by then.
         if state.is_server && !state.is_login_outdated && !core::mem::take(&mut state.uses_accepted)
         {

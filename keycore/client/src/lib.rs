@@ -59,8 +59,8 @@ pub use endpoint::{
 };
 pub use error::{EngineFailure, Error};
 pub use identity::{
-    Identity, IdentityError, KnownPassword, PasswordSource, password_credential, read_password,
-    read_password_file,
+    Identity, IdentityError, KnownPassword, LoginFailure, PasswordSource, password_credential,
+    read_password, read_password_file,
 };
 pub use members::{Distance, Member, Members};
 #[cfg(feature = "pool")]

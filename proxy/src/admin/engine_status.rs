@@ -5,6 +5,7 @@ mod metrics;
 use std::sync::Arc;
 use std::time::Duration;
 
+use keycore_client::LoginFailure;
 use keycore_wire::{DeviceStatus, MonitoringReport, StoreStatus};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -32,6 +33,7 @@ struct WorkerReply {
     stores: Vec<(String, StoreStatus)>,
     devices: Vec<(String, DeviceStatus)>,
     reports: Vec<(String, MonitoringReport)>,
+    login: Option<LoginFailure>,
 }
 
 /// A worker's queue of status queries.
@@ -54,6 +56,8 @@ pub(crate) struct EngineStatus {
     pub(crate) devices: Vec<(String, DeviceStatus)>,
     /// Each engine's report on its backups, by the engine's name.
     pub(crate) reports: Vec<(String, MonitoringReport)>,
+    /// Why the proxy gets no new session.
+    pub(crate) login: Option<LoginFailure>,
 }
 
 /// A problem of an engine that does not stop all its handshakes.
@@ -97,7 +101,8 @@ impl StatusCollector {
         let mut all = EngineStatus { ready, ..EngineStatus::default() };
         for reply in pending {
             match timeout_at(deadline, reply).await {
-                Ok(Ok(WorkerReply { signers, counts, stores, devices, reports })) => {
+                Ok(Ok(WorkerReply { signers, counts, stores, devices, reports, login })) => {
+                    all.login = login;
                     all.reports = reports;
                     all.devices = devices;
                     all.stores = stores;
@@ -131,6 +136,7 @@ impl StatusQueries {
                 stores: keys.stores(),
                 devices: keys.devices(),
                 reports: keys.reports(),
+                login: keys.login_failure(),
             });
         }
     }
@@ -144,6 +150,11 @@ impl EngineStatus {
                 Finding::warning(Kind::EngineDown, &it.name, it.cause.as_ref().unwrap_or(&it.state))
             })
             .collect();
+        all.extend(self.signers.iter().filter(|signer| signer.up).filter_map(|it| {
+            let millis = it.slow_latency?.as_millis();
+            let cause = format!("it answers in about {millis} ms, so faster engines are preferred");
+            Some(Finding::warning(Kind::EngineSlow, &it.name, cause))
+        }));
         for (engine, status) in &self.stores {
             all.extend(findings::from_store(engine, status));
             all.extend(
@@ -156,8 +167,16 @@ impl EngineStatus {
         all
     }
 
+    pub(crate) fn login_finding(&self) -> Option<Finding> {
+        let new = if self.ready { Finding::warning } else { Finding::critical };
+        self.login.as_ref().map(|failure| new(Kind::LoginFailing, "[hsm]", failure))
+    }
+
     pub(crate) fn engine_problems(&self) -> Vec<EngineProblem> {
-        let findings = self.findings().into_iter().filter(|it| it.kind != Kind::EngineDown);
+        let findings = self
+            .findings()
+            .into_iter()
+            .filter(|it| matches!(it.kind, Kind::Store | Kind::Device | Kind::EngineWarning));
         findings
             .map(|it| EngineProblem {
                 engine: it.subject,
@@ -180,6 +199,7 @@ impl EngineStatus {
                     existing.silences = existing.silences.max(signer.silences);
                     existing.timed_answers += signer.timed_answers;
                     existing.answer_time += signer.answer_time;
+                    existing.slow_latency = existing.slow_latency.max(signer.slow_latency);
                     if existing.up && !signer.up {
                         existing.up = false;
                         existing.state = signer.state;
@@ -212,6 +232,7 @@ mod tests {
             silences: 1,
             timed_answers: 2,
             answer_time: Duration::from_millis(1),
+            ..SignerStatus::default()
         }
     }
 

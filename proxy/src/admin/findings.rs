@@ -148,7 +148,9 @@ impl Monitor {
         }));
         all.extend(failure.map(|reason| Finding::critical(Kind::NotReady, "proxy", reason)));
         all.extend(engines.findings());
+        all.extend(engines.login_finding());
         all.extend(metrics.acme.findings(MAX_PER_SOURCE));
+        all.extend(metrics.shortages.findings());
         all.extend(metrics.control.findings());
         all.extend(metrics.reloads.is_behind().then(|| {
             let cause = "the last reload failed, or some settings need a restart";

@@ -16,7 +16,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keycore_client::{Endpoint, Error, Identity};
+use keycore_client::{Endpoint, Error, Identity, LoginFailure};
 use keycore_wire::{
     DeviceStatus, EngineReport, KeyAlgorithm, KeyLabel, ListDevices, MAX_SITE, MonitoringReport,
     SpkiSha256, StoreHealth, StoreStatus, TlsSign,
@@ -142,6 +142,14 @@ impl KeySource for EngineKeys {
 
     fn login_state(&self) -> LoginState {
         self.engines.pool().map(|pool| tickets::login_state(&pool)).unwrap_or_default()
+    }
+
+    fn login_failure(&self) -> Option<LoginFailure> {
+        self.engines.login_failure()
+    }
+
+    fn awaits_first_login(&self) -> bool {
+        self.engines.awaits_first_login()
     }
 
     fn certificate_keys(&self) -> Option<Arc<dyn CertificateKeys>> {

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use keycore_client::LoginFailure;
 use keycore_wire::{DeviceStatus, KeyLabel, MonitoringReport, SpkiSha256, StoreStatus};
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::SigningKey;
@@ -61,6 +62,16 @@ pub trait KeySource: Send + Sync {
     /// changes. Called about once a second on a worker's thread, and must not block.
     fn login_state(&self) -> LoginState {
         LoginState::default()
+    }
+
+    /// Returns why the proxy gets no new session, even if its current one still works.
+    fn login_failure(&self) -> Option<LoginFailure> {
+        None
+    }
+
+    /// Whether the calling worker has never been logged in, and is likely to be soon.
+    fn awaits_first_login(&self) -> bool {
+        false
     }
 
     /// Returns the key manager for ACME orders; `None` if this source can't generate keys.
@@ -254,6 +265,8 @@ pub struct SignerStatus {
     pub timed_answers: u64,
     /// The total latency of those responses.
     pub answer_time: Duration,
+    /// The recent latency, if it is much higher than that of another engine.
+    pub slow_latency: Option<Duration>,
 }
 
 /// The key of a certificate can't be used.

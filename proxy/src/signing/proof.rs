@@ -111,7 +111,7 @@ fn advice(error: &keycore_client::Error) -> Option<&'static str> {
                  with `--as` and that user's name"
             }
             RefusalCode::AccountLocked => {
-                "correct `password-file` in [hsm] as well, or the user will be locked again"
+                "if the password changes, correct `password-file` in [hsm] as well"
             }
             RefusalCode::LoginThrottled => "too many logins failed: wait a minute",
             _ => return None,

@@ -17,6 +17,7 @@ use super::client::OpenConnection;
 use super::{Worker, WorkerGeneration};
 use crate::boxed;
 use crate::forward::{NewConnection, Role};
+use crate::metrics::Shortage;
 use crate::peers::clients::ConnectionGuard;
 use crate::peers::connection::{ClientConnection, Protocol};
 use crate::peers::proxy_protocol::Endpoints;
@@ -93,6 +94,7 @@ impl Worker {
         drain_guard: mpsc::Sender<Infallible>,
     ) {
         let mut stopping = stop.clone();
+        self.await_first_login(&mut stopping).await;
         let draining = drain_guard.downgrade();
         let read = |listener: &mut Listener, is_open| {
             let address = listener.address();
@@ -160,7 +162,15 @@ impl Worker {
             attempt.retry();
             return None;
         }
-        let permit = self.shared.connections.try_acquire().ok().filter(|_| in_progress < max);
+        let metrics = &self.shared.metrics;
+        let permit = self.shared.connections.try_acquire().ok();
+        if permit.is_none() {
+            metrics.connections.limited();
+            metrics.shortages.record(Shortage::Connections);
+        } else if in_progress >= max {
+            metrics.shortages.record(Shortage::QuicHandshakes);
+        }
+        let permit = permit.filter(|_| in_progress < max);
         let guard = permit.as_ref().filter(|_| attempt.is_validated());
         let guard = guard.map(|_| self.admit(&serving, attempt.remote())).transpose();
         let (Some(permit), Ok(guard)) = (permit, guard) else {

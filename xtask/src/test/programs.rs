@@ -30,6 +30,7 @@ const PROGRAMS: &[(&str, &[&str])] = &[
     ("hsm-e2e::proxy::examples::syntax::the_other_", &[DEVICE_LINK, KMS, LIBRARY, STORE_LINK]),
     ("hsm-e2e::proxy::failover::the_example_", &["hyper-server"]),
     ("hsm-e2e::proxy::monitoring::every_input_", &[KMS]),
+    ("hsm-e2e::proxy::monitoring::logins::a_refused_renewal_", &[KMS]),
     ("hsm-ksp::provider::", &["hsm-engine", "hsm-cli"]),
     ("hsm-proxy::handshakes::model::the_program_", MAIN_PROGRAMS),
 ];

@@ -21,7 +21,7 @@ pub(crate) enum EnginesError {
 
 pub(super) fn connect(
     settings: &HsmSettings,
-) -> Result<(Pool, Arc<CredentialFiles>), EnginesError> {
+) -> Result<(Pool, Arc<Identity>, Arc<CredentialFiles>), EnginesError> {
     let user = settings.user.clone();
     let password = settings.password_file.clone().or_else(password_credential);
     let identity = match &password {
@@ -40,7 +40,7 @@ pub(super) fn connect(
     }
     files.watch(&identity);
     let pool = Pool::start(PoolOptions {
-        identity: Some(identity),
+        identity: Some(Arc::clone(&identity)),
         client_name: concat!("hsm-kms/", env!("CARGO_PKG_VERSION")).to_owned(),
         // An XKS request makes several calls in sequence, and must finish in 250 ms even if an
         // engine hangs.
@@ -72,7 +72,7 @@ pub(super) fn connect(
             updated_pool.set_engines(&located.into_iter().map(engine).collect::<Vec<_>>());
         }
     });
-    Ok((pool, files))
+    Ok((pool, identity, files))
 }
 
 /// Replaces each directory by the sockets in it. An empty directory is kept, so that errors name

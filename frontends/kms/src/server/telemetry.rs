@@ -89,6 +89,13 @@ impl Telemetry {
         }
         page.gauge("hsm_kms_unusable_credential_files", "Files in [hsm] that can't be used.")
             .value(gateway.credential_files.problems().len());
+        let failure = gateway.identity.login_failure(std::time::Instant::now());
+        page.gauge("hsm_kms_login_failing", "Whether the gateway can't get a new session.")
+            .value(u8::from(failure.is_some()));
+        if let Some(failure) = failure {
+            page.gauge("hsm_kms_session_left_seconds", "Time left while the login fails.")
+                .value(failure.time_left.as_secs());
+        }
         gateway.side_jobs.write(&mut page);
         page.into_text()
     }

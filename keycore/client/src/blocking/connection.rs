@@ -143,7 +143,14 @@ impl Connection {
                     identity.on_fallback_refused(&refusal, Instant::now());
                     return Err(ConnectionError::Login(outage.unwrap_or(refusal)));
                 }
-                Err(refusal) if permit.is_some() && is_store_outage(refusal.code) => {
+                // An engine that can't check a password may still resume the old session.
+                Err(refusal)
+                    if permit.is_some()
+                        && (is_store_outage(refusal.code)
+                            || refusal.code.blame() == Blame::Engine
+                                && identity.has_session(Instant::now())) =>
+                {
+                    identity.record_refusal(&refusal);
                     drop(permit);
                     fallback = identity.fallback_for(&self.endpoint, Instant::now());
                     if fallback.is_none() {
@@ -312,6 +319,7 @@ impl Connection {
         let now = Instant::now();
         match (permit, refusal.code) {
             (Some(_permit), code) if is_password_refusal(code) => {
+                identity.record_refusal(refusal);
                 identity.on_password_refused(refusal, now);
                 // If this was a renewal, the old session is still valid.
                 identity.has_session(now)

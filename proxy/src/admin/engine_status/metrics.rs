@@ -59,6 +59,16 @@ impl EngineStatus {
         }
     }
 
+    fn write_login(&self, page: &mut Page) {
+        page.gauge("hsm_proxy_login_failing", "Whether the proxy can't get a new session.")
+            .value(u8::from(self.login.is_some()));
+        let mut left =
+            page.gauge("hsm_proxy_session_left_seconds", "Time left while the login fails.");
+        if let Some(failure) = &self.login {
+            left.value(failure.time_left.as_secs());
+        }
+    }
+
     fn write_stores(&self, page: &mut Page) {
         type Value = fn(&StoreStatus) -> Option<u32>;
         let gauges: [(&str, &str, Value); 2] = [
@@ -126,6 +136,7 @@ impl Collector for EngineStatus {
         if self.signers.is_empty() {
             return;
         }
+        self.write_login(page);
         let counts = &self.counts;
         for (name, help, count) in [
             ("hsm_proxy_signatures_total", "Signatures requested from engines.", counts.calls),

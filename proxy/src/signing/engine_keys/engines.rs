@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use keycore_client::blocking::Client;
 use keycore_client::{
-    CredentialFiles, Distance, Endpoint, EngineFailure, Error, Identity, Pool, PoolEngine,
-    PoolOptions, sockets_in,
+    CredentialFiles, Distance, Endpoint, EngineFailure, EngineState, EngineStatus, Error, Identity,
+    LoginFailure, Pool, PoolEngine, PoolOptions, sockets_in,
 };
 use keycore_service::BindMounts;
 use keycore_wire::{
@@ -39,6 +39,9 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 /// How long to avoid `TlsSignTimed` after an engine rejects it as unknown. It is then tried again,
 /// because the engine may have been upgraded.
 const TIMING_RETRY_INTERVAL: Duration = Duration::from_mins(1);
+
+/// The wait that an engine's `Overloaded` stands for: the default of a device's `max-wait`.
+const OVERLOADED_WAIT: Duration = Duration::from_secs(1);
 
 thread_local! {
     /// This worker's connections, by [`Engines::id`], because each pool is logged in as one user.
@@ -191,9 +194,31 @@ impl Engines {
     /// Returns the state of each engine, as the calling worker sees it.
     pub(super) fn status(&self) -> Vec<SignerStatus> {
         match self.worker() {
-            Some(worker) => worker.pool.status().into_iter().map(settings::signer_status).collect(),
+            Some(worker) => {
+                let status = |engine: EngineStatus| SignerStatus {
+                    slow_latency: worker.pool.slow_latency(&engine.endpoint),
+                    ..settings::signer_status(engine)
+                };
+                worker.pool.status().into_iter().map(status).collect()
+            }
             None => self.location.missing().map(settings::missing_signer).into_iter().collect(),
         }
+    }
+
+    pub(super) fn login_failure(&self) -> Option<LoginFailure> {
+        self.identity.login_failure(Instant::now().into_std())
+    }
+
+    /// Whether the calling worker's first login is in progress, or only waits for the store: a
+    /// replica that froze with the store's lock is soon replaced.
+    pub(super) fn awaits_first_login(&self) -> bool {
+        let engines = self.worker().map(|worker| worker.pool.status()).unwrap_or_default();
+        let needs_store = self.identity.last_refusal() == Some(RefusalCode::StoreUnavailable);
+        engines.iter().all(|engine| engine.counters.connects == 0)
+            && engines.iter().any(|engine| {
+                engine.last_error.is_none()
+                    || needs_store && engine.state == EngineState::Connecting
+            })
     }
 
     /// Returns each engine's last report on its store. Its warning includes the problems of the
@@ -323,6 +348,12 @@ impl Engines {
         let reply =
             handshake_fiber::wait(worker.sign_timed(request, Instant::now() + self.timeout));
         let Ok(reply) = reply else { return self.sign_blocking(request) };
+        handshake.record_engine_wait(match &reply {
+            Ok((.., Some(time))) => time.queued,
+            Err(Error::DeadlineExceeded) => self.timeout,
+            Err(Error::Refused(it)) if it.code == RefusalCode::Overloaded => OVERLOADED_WAIT,
+            _ => Duration::ZERO,
+        });
         let (bytes, engine, time) = reply?;
         handshake.record_signer(worker.pool.engine_name(engine), time);
         Ok(bytes)

@@ -17,8 +17,8 @@ use crate::fixture::{self, with_one_etcd};
 type Expected<'a> = (&'a str, &'a str, &'a str);
 
 /// The kinds that depend on the running proxy's state, which `check` does not have.
-const ONLY_AT_RUNTIME: [&str; 4] =
-    ["not-ready", "upstream-down", "requests-failing", "config-behind"];
+const ONLY_AT_RUNTIME: [&str; 5] =
+    ["login-failing", "not-ready", "upstream-down", "requests-failing", "config-behind"];
 
 /// A machine with a proxy. The test's thread is in its network namespace.
 struct Operator<'a> {
@@ -91,8 +91,8 @@ impl Operator<'_> {
         });
     }
 
-    /// Repeats `check`. The engines hash its password at a low priority, so beside other tests its
-    /// login can exceed `timeouts.sign`. No other unexpected error is tolerated.
+    /// Repeats `check`. Beside other tests, its login can exceed `timeouts.sign`.
+    /// No other unexpected error is tolerated.
     #[track_caller]
     fn await_check(&self, code: i32, is_expected: impl Fn(&str) -> bool) {
         wait::eventually("check agrees", || {
@@ -380,6 +380,21 @@ impl Operator<'_> {
         self.configure("").success();
     }
 
+    fn locked_account(&self) {
+        let machine = self.machine;
+        for n in 0..6 {
+            machine.run(&format!("umask 077; echo 'wrong guess {n}' >guess"));
+            assert_ne!(machine.hsm("--user web --password-file guess key list").code, Some(0));
+        }
+        machine.hsm_as("alice", "user logout web").success();
+        let all = [("login-failing", "[hsm]", "too many wrong passwords")];
+        self.expect(&all, 1);
+        machine
+            .hsm_as("alice", "user change-password web --new-password-file ../password")
+            .success();
+        self.expect_repaired(&all);
+    }
+
     fn engines(&self) {
         let machine = self.machine;
         machine.stop_engines();
@@ -464,6 +479,7 @@ fn every_kind_of_finding_is_reported_everywhere_until_its_repair() {
     operator.passthroughs();
     operator.upstreams();
     operator.orders();
+    operator.locked_account();
     operator.engines();
 
     assert_eq!(*operator.covered.borrow(), kinds(|_| true));

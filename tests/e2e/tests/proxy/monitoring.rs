@@ -1,5 +1,7 @@
 //! Readiness, warnings and alerts follow what really works, also without client traffic.
 
+mod logins;
+
 use std::fs;
 use std::io::Write;
 use std::os::fd::OwnedFd;

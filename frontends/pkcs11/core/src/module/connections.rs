@@ -10,6 +10,7 @@ use keycore_client::blocking::Client;
 use keycore_wire::{MAX_CRYPTO_INPUT, Operation, RefusalCode, UploadMessage};
 
 use crate::fault::Result;
+use crate::level::Level;
 use crate::module::Module;
 use crate::state::connection::Connection;
 
@@ -145,6 +146,9 @@ impl Module {
         let (identity, generation) = self.identity(slot)?;
         match self.engines()?.connect(Some(&identity), deadline) {
             Ok(client) => {
+                if let Some(failure) = identity.login_failure(Instant::now()) {
+                    self.log_message(Level::Warn, failure.to_string());
+                }
                 self.record_session(slot, generation, &identity);
                 Ok(Connection::new(client, generation, identity.session_serial()))
             }

@@ -101,6 +101,9 @@ impl Engine {
                 warn!(engine = %self.endpoint, user, %refusal, "login refused; retrying later");
             }
         }
+        if with_password {
+            identity.record_refusal(&refusal);
+        }
         if with_password && is_password_refusal(refusal.code) {
             identity.on_password_refused(&refusal, now.into_std());
         }

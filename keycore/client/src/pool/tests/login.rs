@@ -178,8 +178,36 @@ fn signing_never_waits_for_a_renewal() {
             assert!(pool.status().iter().all(|engine| engine.counters.losses == 0), "{kinds:?}");
             let can_renew = kinds.contains(&0) || kinds.contains(&2);
             assert_eq!(shared.session_serial() != first, can_renew, "{kinds:?}");
+            let failure = shared.login_failure(Instant::now().into_std());
+            if !can_renew {
+                assert!((1..10).contains(&failure.unwrap().time_left.as_secs()), "{kinds:?}");
+            } else if kinds == [0, 0] {
+                assert_eq!(failure, None);
+            }
         });
     }
+}
+
+#[test]
+fn a_locked_account_is_reported_and_its_unlocking_loses_no_call() {
+    run(async {
+        let shared = identity(PASSWORD);
+        let setup = Setup::with(1, |it| it.identity = Some(Arc::clone(&shared))).await;
+        let failure = || shared.login_failure(Instant::now().into_std());
+        setup.engines[0].script(|request| match request {
+            Request::Login(_) => Action::Refuse(RefusalCode::AccountLocked),
+            _ => Action::Reply,
+        });
+        assert_eq!(failure(), None);
+        sleep(Duration::from_secs(1205)).await;
+        let text = failure().unwrap().to_string();
+        assert!(text.starts_with("the session expires in 39 min, and can't be renewed"), "{text}");
+
+        setup.engines[0].script(|_| Action::Reply);
+        setup.cluster.end_all_sessions();
+        sign(&setup.pool, b"unlocked", Duration::from_secs(1)).await.unwrap();
+        assert_eq!(failure(), None);
+    });
 }
 
 #[test]

@@ -8,6 +8,9 @@ tests:
       - {series: 'up{job="hsm-proxy"}', values: 1x180}
       - {series: 'up{job="hsm-kms"}', values: 1x180}
       - {series: hsm_proxy_ready, values: 1x180}
+      - {series: hsm_proxy_login_failing, values: 0x180}
+      - {series: hsm_kms_login_failing, values: 0x180}
+      - {series: hsm_gateway_login_failing, values: 0x180}
       - {series: hsm_proxy_failing_sites, values: 0x180}
       - {series: hsm_proxy_signature_failures_total, values: 3x180}
       - {series: 'hsm_proxy_certificate_expiry_timestamp_seconds{site="a"}', values: 300000x180}
@@ -75,6 +78,9 @@ tests:
       - {series: 'up{job="hsm-proxy"}', values: 0x180}
       - {series: 'up{job="hsm-kms"}', values: 0x180}
       - {series: hsm_proxy_ready, values: 0x180}
+      - {series: hsm_proxy_login_failing, values: 1x180}
+      - {series: hsm_kms_login_failing, values: 1x180}
+      - {series: hsm_gateway_login_failing, values: 1x180}
       - {series: hsm_proxy_failing_sites, values: 1x180}
       - {series: hsm_proxy_signature_failures_total, values: 0+1x180}
       - {series: 'hsm_proxy_site_problem{problem="expires-soon"}', values: 1x180}
@@ -107,6 +113,9 @@ tests:
       - {series: hsm_proxy_engine_last_backup_timestamp_seconds, values: 0x180}
       - {series: hsm_proxy_engine_backup_interval_seconds, values: 60x180}
       - {series: hsm_proxy_engine_store_up, values: 0x180}
+      - {series: 'hsm_proxy_findings{kind="overload"}', values: 1x180}
+      - {series: 'hsm_proxy_findings{kind="connection-limit"}', values: 1x180}
+      - {series: 'hsm_proxy_findings{kind="engine-slow"}', values: 1x180}
       - {series: hsm_proxy_engine_signs_for_seconds, values: 60x180}
       - {series: hsm_proxy_device_up, values: 0x180}
       - {series: hsm_proxy_device_wrong_signatures_total, values: 0+1x180}
@@ -131,4 +140,4 @@ tests:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 3h
         # The number of rules.
-        exp_samples: [{value: 46}]
+        exp_samples: [{value: 52}]
