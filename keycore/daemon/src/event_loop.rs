@@ -16,7 +16,6 @@ use keycore_audit::Peer;
 use keycore_engine::Engine;
 use keycore_wire::Refusal;
 use mio::event::Event;
-use mio::net::UnixStream;
 use mio::{Events, Interest, Poll, Token};
 use slab::Slab;
 
@@ -26,7 +25,7 @@ use crate::clock::Clock;
 use crate::connection::{CloseReason, Connection, Executors, Stream, TurnContext, TurnOutcome};
 use crate::connection_id::ConnectionId;
 use crate::devices::DeviceWorkers;
-use crate::heartbeat;
+use crate::heartbeat::Heartbeat;
 use crate::inline_queue::InlineQueue;
 use crate::listener::{Listener, Listeners};
 use crate::peer::PeerFilter;
@@ -168,8 +167,8 @@ impl EventLoop {
     /// # Errors
     ///
     /// If the kernel's event queue fails. An error on a peer's socket only closes that connection.
-    pub(crate) fn run(mut self, mut pings: UnixStream) -> io::Result<()> {
-        self.poll.registry().register(&mut pings, PINGS, Interest::READABLE)?;
+    pub(crate) fn run(mut self, mut heartbeat: Heartbeat) -> io::Result<()> {
+        self.poll.registry().register(&mut heartbeat.pings, PINGS, Interest::READABLE)?;
         let mut events = Events::with_capacity(Self::MAX_EVENTS);
         loop {
             match self.poll.poll(&mut events, self.timeout()) {
@@ -178,7 +177,7 @@ impl EventLoop {
             }
             self.woken_at = self.clock.mono();
             for event in &events {
-                self.on_event(event, &mut pings);
+                self.on_event(event, &mut heartbeat);
             }
             events.clear();
             self.accept();
@@ -213,12 +212,9 @@ impl EventLoop {
         Some(next.saturating_sub(self.clock.mono()))
     }
 
-    fn on_event(&mut self, event: &Event, pings: &mut UnixStream) {
+    fn on_event(&mut self, event: &Event, heartbeat: &mut Heartbeat) {
         match event.token() {
-            PINGS => {
-                shutdown::drain(pings);
-                heartbeat::send(&[heartbeat::PONG]);
-            }
+            PINGS => heartbeat.answer(&self.engine, &self.pool, self.clock.now()),
             SHUTDOWN => {
                 shutdown::drain(self.shutdown.source());
                 self.begin_drain();
@@ -379,7 +375,8 @@ impl EventLoop {
     /// Has a worker verify and record a device's signature for a client that has disconnected.
     fn audit_abandoned(&self, connection: ConnectionId, request: u32, job: TimedJob) {
         let group = ClientGroup::Disconnected;
-        let task = Task { connection, group, request, heavy: false, is_short: true, job };
+        let task =
+            Task { connection, group, key: None, request, heavy: false, is_short: true, job };
         if self.pool.submit(task).is_err() {
             tracing::warn!("a device's unused signature was not audited: the queue is full");
         }

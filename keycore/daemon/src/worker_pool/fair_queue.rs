@@ -1,117 +1,133 @@
 //! A queue that serves client groups round-robin.
 
 use std::collections::{HashMap, VecDeque};
+use std::hash::Hash;
+
+use keycore_wire::SpkiSha256;
 
 use super::Task;
 use crate::client_group::ClientGroup;
 use crate::connection_id::ConnectionId;
 
-/// Serves groups round-robin regardless of their number of connections, the connections of a group
-/// round-robin, and the jobs of a connection in FIFO order. A group that queues a hundred jobs on a
-/// hundred connections thus delays another group's job by only one job.
+/// Groups take turns, as do the keys of a group and the connections that use a key. The jobs of a
+/// connection are in FIFO order. A hundred jobs on a hundred connections thus delay the job of
+/// another group, or for another key, by only one job.
+pub(super) type FairQueue<J> = RoundRobin<
+    ClientGroup,
+    RoundRobin<Option<SpkiSha256>, RoundRobin<ConnectionId, VecDeque<Task<J>>>>,
+>;
+
+/// Queues that take turns. None of them is empty.
 #[derive(Debug)]
-pub(super) struct FairQueue<J> {
-    waiting: HashMap<ClientGroup, GroupQueue<J>>,
-    /// The round-robin order of the groups that have queued jobs.
-    rotation: VecDeque<ClientGroup>,
+pub(super) struct RoundRobin<L, Q> {
+    lanes: HashMap<L, Q>,
+    rotation: VecDeque<L>,
     length: usize,
 }
 
-/// The waiting jobs of one group.
-#[derive(Debug)]
-struct GroupQueue<J> {
-    connections: HashMap<ConnectionId, VecDeque<Task<J>>>,
-    /// The round-robin order of the group's connections that have queued jobs.
-    rotation: VecDeque<ConnectionId>,
-    length: usize,
+/// One level of a [`FairQueue`].
+pub(super) trait TaskQueue<J>: Default {
+    fn len(&self) -> usize;
+    fn push(&mut self, task: Task<J>);
+    fn pop(&mut self) -> Option<Task<J>>;
+    /// Removes all tasks of one connection, from any group: its user may have changed in between.
+    fn remove(&mut self, connection: ConnectionId) -> Vec<Task<J>>;
+}
+
+/// The property by which a [`RoundRobin`] separates tasks.
+trait Lane: Copy + Eq + Hash {
+    fn of<J>(task: &Task<J>) -> Self;
 }
 
 impl<J> FairQueue<J> {
-    pub(super) fn new() -> Self {
-        Self { waiting: HashMap::new(), rotation: VecDeque::new(), length: 0 }
+    /// Number of waiting tasks of one group.
+    pub(super) fn group_len(&self, group: ClientGroup) -> usize {
+        self.lanes.get(&group).map_or(0, TaskQueue::len)
     }
+}
 
-    /// Number of waiting tasks.
-    pub(super) fn len(&self) -> usize {
+impl<L, Q> Default for RoundRobin<L, Q> {
+    fn default() -> Self {
+        Self { lanes: HashMap::new(), rotation: VecDeque::new(), length: 0 }
+    }
+}
+
+impl<J, L: Lane, Q: TaskQueue<J>> TaskQueue<J> for RoundRobin<L, Q> {
+    fn len(&self) -> usize {
         self.length
     }
 
-    /// Number of waiting tasks of one group.
-    pub(super) fn group_len(&self, group: ClientGroup) -> usize {
-        self.waiting.get(&group).map_or(0, |queue| queue.length)
-    }
-
-    pub(super) fn push(&mut self, task: Task<J>) {
-        let group = task.group;
-        let queue = self.waiting.entry(group).or_insert_with(GroupQueue::new);
-        if queue.length == 0 {
-            self.rotation.push_back(group);
+    fn push(&mut self, task: Task<J>) {
+        let lane = L::of(&task);
+        let queue = self.lanes.entry(lane).or_default();
+        if queue.len() == 0 {
+            self.rotation.push_back(lane);
         }
         queue.push(task);
         self.length += 1;
     }
 
-    pub(super) fn pop(&mut self) -> Option<Task<J>> {
-        let group = self.rotation.pop_front()?;
-        let queue = self.waiting.get_mut(&group)?;
+    fn pop(&mut self) -> Option<Task<J>> {
+        let lane = self.rotation.pop_front()?;
+        let queue = self.lanes.get_mut(&lane)?;
         let task = queue.pop()?;
-        if queue.length == 0 {
-            self.waiting.remove(&group);
+        if queue.len() == 0 {
+            self.lanes.remove(&lane);
         } else {
-            self.rotation.push_back(group);
+            self.rotation.push_back(lane);
         }
         self.length -= 1;
         Some(task)
     }
 
-    /// Removes all tasks of one connection, from any group: its user may have changed in between.
-    pub(super) fn remove(&mut self, connection: ConnectionId) -> Vec<Task<J>> {
+    fn remove(&mut self, connection: ConnectionId) -> Vec<Task<J>> {
         let mut removed = Vec::new();
-        self.waiting.retain(|_group, queue| {
+        self.lanes.retain(|_, queue| {
             removed.extend(queue.remove(connection));
-            queue.length > 0
+            queue.len() > 0
         });
         if !removed.is_empty() {
-            self.rotation.retain(|group| self.waiting.contains_key(group));
+            self.rotation.retain(|lane| self.lanes.contains_key(lane));
             self.length -= removed.len();
         }
         removed
     }
 }
 
-impl<J> GroupQueue<J> {
-    fn new() -> Self {
-        Self { connections: HashMap::new(), rotation: VecDeque::new(), length: 0 }
+/// The tasks of one connection.
+impl<J> TaskQueue<J> for VecDeque<Task<J>> {
+    fn len(&self) -> usize {
+        Self::len(self)
     }
 
     fn push(&mut self, task: Task<J>) {
-        let connection = task.connection;
-        let tasks = self.connections.entry(connection).or_default();
-        if tasks.is_empty() {
-            self.rotation.push_back(connection);
-        }
-        tasks.push_back(task);
-        self.length += 1;
+        self.push_back(task);
     }
 
     fn pop(&mut self) -> Option<Task<J>> {
-        let connection = self.rotation.pop_front()?;
-        let tasks = self.connections.get_mut(&connection)?;
-        let task = tasks.pop_front()?;
-        if tasks.is_empty() {
-            self.connections.remove(&connection);
-        } else {
-            self.rotation.push_back(connection);
-        }
-        self.length -= 1;
-        Some(task)
+        self.pop_front()
     }
 
-    fn remove(&mut self, connection: ConnectionId) -> VecDeque<Task<J>> {
-        let Some(tasks) = self.connections.remove(&connection) else { return VecDeque::new() };
-        self.rotation.retain(|&other| other != connection);
-        self.length -= tasks.len();
-        tasks
+    fn remove(&mut self, connection: ConnectionId) -> Vec<Task<J>> {
+        std::iter::from_fn(|| self.pop_front_if(|task| task.connection == connection)).collect()
+    }
+}
+
+impl Lane for ClientGroup {
+    fn of<J>(task: &Task<J>) -> Self {
+        task.group
+    }
+}
+
+impl Lane for Option<SpkiSha256> {
+    fn of<J>(task: &Task<J>) -> Self {
+        task.key
+    }
+}
+
+impl Lane for ConnectionId {
+    fn of<J>(task: &Task<J>) -> Self {
+        task.connection
     }
 }
 
@@ -129,6 +145,7 @@ mod tests {
             request: job,
             heavy: false,
             is_short: false,
+            key: None,
             job,
         }
     }
@@ -139,7 +156,7 @@ mod tests {
 
     #[test]
     fn a_flood_on_many_connections_delays_another_group_by_one_job() {
-        let mut queue = FairQueue::new();
+        let mut queue = FairQueue::default();
         for job in 0..100 {
             queue.push(task(ONE, 1000 + job as usize, job));
         }
@@ -150,8 +167,18 @@ mod tests {
     }
 
     #[test]
+    fn a_flood_for_one_key_delays_another_key_by_one_job() {
+        let mut queue = FairQueue::default();
+        for job in 0..102 {
+            let key = Some(SpkiSha256([u8::from(job >= 100); 32]));
+            queue.push(Task { key, ..task(ONE, job as usize % 64, job) });
+        }
+        assert_eq!(drain(&mut queue)[..5], [0, 100, 1, 101, 2]);
+    }
+
+    #[test]
     fn connections_of_a_group_take_turns() {
-        let mut queue = FairQueue::new();
+        let mut queue = FairQueue::default();
         for (connection, job) in [(1, 0), (1, 1), (1, 2), (2, 20), (3, 30), (2, 21)] {
             queue.push(task(ONE, connection, job));
         }
@@ -161,7 +188,7 @@ mod tests {
 
     #[test]
     fn removing_a_connection_drops_only_its_tasks() {
-        let mut queue = FairQueue::new();
+        let mut queue = FairQueue::default();
         // The first connection logged in between its two jobs.
         for (group, connection, job) in [(ONE, 1, 0), (TWO, 2, 1), (TWO, 1, 2), (ONE, 4, 4)] {
             queue.push(task(group, connection, job));

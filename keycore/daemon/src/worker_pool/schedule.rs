@@ -3,7 +3,7 @@
 use std::num::NonZeroUsize;
 
 use super::Task;
-use super::fair_queue::FairQueue;
+use super::fair_queue::{FairQueue, TaskQueue};
 use crate::client_group::ClientGroup;
 use crate::connection_id::ConnectionId;
 
@@ -28,8 +28,8 @@ impl<J> Schedule<J> {
     /// A schedule for `threads` threads and at most `capacity` waiting jobs.
     pub(crate) fn new(threads: NonZeroUsize, capacity: NonZeroUsize) -> Self {
         Self {
-            light: FairQueue::new(),
-            heavy: FairQueue::new(),
+            light: FairQueue::default(),
+            heavy: FairQueue::default(),
             heavy_running: 0,
             heavy_limit: (threads.get() - 1).max(1),
             heavy_next: false,
@@ -84,7 +84,7 @@ impl<J> Schedule<J> {
 
     /// Removes all tasks.
     pub(super) fn clear(&mut self) -> [FairQueue<J>; 2] {
-        [&mut self.light, &mut self.heavy].map(|queue| std::mem::replace(queue, FairQueue::new()))
+        [&mut self.light, &mut self.heavy].map(std::mem::take)
     }
 }
 
@@ -108,6 +108,7 @@ mod tests {
             request,
             heavy,
             is_short: !heavy,
+            key: None,
             job: (),
         }
     }
