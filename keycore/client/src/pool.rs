@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use keycore_wire::{MachineList, Operation, ReplyError, decode_reply, encode_request};
 use tokio::task::{JoinHandle, spawn_local};
@@ -22,6 +23,7 @@ mod engine;
 mod event_log;
 mod hedging;
 mod options;
+mod speed;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -37,6 +39,7 @@ pub use status::{EngineCounters, EngineState, EngineStatus, PoolCounters};
 /// * A call goes to the engine with the fewest requests in flight, preferring near ones
 ///   ([`PoolEngine::distance`]). Requests made in one iteration of the event loop are sent in one
 ///   write, and all available replies are received in one read.
+/// * A slower engine's requests count more, by its measured latency. It still gets a few as probes.
 /// * When a connection is lost, its repeatable requests fail over immediately.
 /// * A stalled engine's request is also sent to a second one ([`Hedging`]); the first reply wins.
 /// * An engine that stops responding while others still do gets no requests until it recovers. Its
@@ -207,6 +210,14 @@ impl Pool {
     /// Returns the state of each engine, in the order of their numbers.
     pub fn status(&self) -> Vec<EngineStatus> {
         self.inner.dispatch.borrow().members().map(engine::Engine::status).collect()
+    }
+
+    /// Returns the recent latency of an engine, if it is consistently much slower than another one
+    /// that is no nearer.
+    pub fn slow_latency(&self, endpoint: &Endpoint) -> Option<Duration> {
+        let dispatch = self.inner.dispatch.borrow();
+        let engine = dispatch.members().find(|engine| engine.endpoint() == endpoint)?;
+        engine.speed.slow_latency(Instant::now())
     }
 
     /// Returns the pool's counters.

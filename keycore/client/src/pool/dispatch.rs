@@ -322,6 +322,11 @@ impl Dispatch {
                         }
                     };
                     self.engines[index].on_reply(tag, now);
+                    // Replies that lost to a hedge count too: they are the slow ones.
+                    if let (Tag::Call { quick: true, sent, .. }, None) = (tag, &refusal) {
+                        let usual = self.usual_latency(index);
+                        self.engines[index].speed.on_reply(now - sent, usual, now);
+                    }
                     if let Some(latency) = elapsed {
                         self.latency.add(latency);
                         self.engines[index].record_latency(latency);
@@ -411,7 +416,7 @@ impl Dispatch {
         if call.queued_since.is_some() {
             return;
         }
-        if let Some(index) = self.best_engine(key, avoid) {
+        if let Some(index) = self.best_engine(key, avoid, now) {
             self.send(key, index, now);
         } else if self.queue.len() >= self.options.max_waiting {
             self.fail(key, Error::TooManyWaiting);
@@ -424,21 +429,26 @@ impl Dispatch {
         }
     }
 
-    fn best_engine(&mut self, key: CallKey, avoid: Option<usize>) -> Option<usize> {
-        let healthy =
-            self.cheapest_engine(key, |index, engine| engine.is_healthy() && Some(index) != avoid);
+    fn best_engine(&mut self, key: CallKey, avoid: Option<usize>, now: Instant) -> Option<usize> {
+        let healthy = self
+            .cheapest_engine(key, now, |index, engine| engine.is_healthy() && Some(index) != avoid);
         let is_avoided =
             |index: usize, engine: &Engine| engine.is_healthy() && Some(index) == avoid;
-        healthy.or_else(|| self.cheapest_engine(key, is_avoided)).or_else(|| {
+        healthy.or_else(|| self.cheapest_engine(key, now, is_avoided)).or_else(|| {
             // If all engines appear frozen, use one anyway: it may be the first to recover.
             let is_unsent = self.call(key)?.attempts().next().is_none();
-            if is_unsent { self.cheapest_engine(key, |_, engine| engine.is_ready()) } else { None }
+            if is_unsent {
+                self.cheapest_engine(key, now, |_, engine| engine.is_ready())
+            } else {
+                None
+            }
         })
     }
 
     fn cheapest_engine(
         &mut self,
         key: CallKey,
+        now: Instant,
         is_eligible: impl Fn(usize, &Engine) -> bool,
     ) -> Option<usize> {
         /// Exceeds the cost of another zone: if a remote engine does not respond, the other engines
@@ -446,12 +456,16 @@ impl Dispatch {
         const SAME_HOST_COST: usize = 1 << 10;
         let count = self.engines.len();
         let call = self.calls.get(key.slot as usize)?;
+        let fastest = || {
+            let healthy = self.engines.iter().filter(|engine| engine.is_healthy());
+            healthy.filter_map(|engine| engine.speed.latency()).min()
+        };
         let cost = |index: usize| {
             let engine = &self.engines[index];
             let is_same_host = call.attempts().any(|attempt| {
                 engine.endpoint().shares_remote_host(self.engines[attempt.engine].endpoint())
             });
-            engine.request_cost(call.info)
+            engine.request_cost(call.info, engine.speed.slowdown(fastest, self.counters.calls, now))
                 + if is_same_host { SAME_HOST_COST } else { 0 }
                 + device_refusals::cost(&call.refused_by, &self.engines, index)
         };
@@ -484,6 +498,9 @@ impl Dispatch {
         match sent {
             Ok(()) => {
                 call.add_attempt(Attempt { engine: index, sent: now });
+                if quick {
+                    engine.speed.on_call(self.counters.calls, now);
+                }
                 if quick && call.attempts().count() == 1 {
                     self.engines[index].max_busy_time =
                         MAX_BUSY_TIME.min(call.deadline.saturating_duration_since(now) / 2);
@@ -516,6 +533,15 @@ impl Dispatch {
         } else {
             &self.latency
         }
+    }
+
+    /// Returns the lowest 99th percentile of the other engines, except those that are nearer. An
+    /// average would make every call for a slow key look late.
+    fn usual_latency(&self, index: usize) -> Option<Duration> {
+        let others = self.engines.iter().enumerate().filter(|&(other, engine)| {
+            other != index && engine.is_healthy() && engine.distance >= self.engines[index].distance
+        });
+        others.filter_map(|(_, it)| Some(it.latency.p99()?.max(it.speed.latency()?))).min()
     }
 
     /// Handles a refusal, and retries the call if the operation and the refusal code allow it.
@@ -553,7 +579,7 @@ impl Dispatch {
         self.engines[index].counters.refusals_retried += 1;
         self.counters.failovers += 1;
         let other =
-            self.cheapest_engine(key, |other, engine| other != index && engine.is_healthy());
+            self.cheapest_engine(key, now, |other, engine| other != index && engine.is_healthy());
         match other {
             Some(other) if requests_sent < u32::from(MAX_REQUESTS_SENT) / 2 => {
                 self.send(key, other, now);
@@ -582,7 +608,7 @@ impl Dispatch {
     fn drain_queue(&mut self, now: Instant) {
         while let Some(&key) = self.queue.front() {
             if self.needs_engine(key) {
-                let Some(index) = self.best_engine(key, None) else { return };
+                let Some(index) = self.best_engine(key, None, now) else { return };
                 self.send(key, index, now);
             }
             if let Some(call) = self.call(key) {

@@ -14,6 +14,7 @@ use super::call::CallKey;
 use super::event_log;
 use super::hedging::LatencyHistogram;
 use super::options::{PoolEngine, PoolOptions};
+use super::speed::Speed;
 use super::status::{EngineCounters, EngineState, EngineStatus};
 use crate::connection_error::ConnectionError;
 use crate::contact::Freshness;
@@ -58,6 +59,7 @@ pub(super) enum Tag {
     Call {
         key: CallKey,
         quick: bool,
+        sent: Instant,
     },
     /// A question about the engine's contact, before it gets a call that reads the store.
     Contact {
@@ -89,7 +91,7 @@ impl Tag {
 pub(super) struct Engine {
     endpoint: Endpoint,
     name: Arc<str>,
-    distance: Distance,
+    pub(super) distance: Distance,
     machine_poll: MachinePoll,
     store_poll: StorePoll,
     device_poll: DevicePoll,
@@ -99,6 +101,7 @@ pub(super) struct Engine {
     membership: Membership,
     /// Recent latencies of quick operations.
     pub(super) latency: LatencyHistogram,
+    pub(super) speed: Speed,
     /// The time at which each call in flight is due for a hedge. Only roughly sorted, because the
     /// delay adapts.
     pub(super) hedges: VecDeque<(Instant, CallKey)>,
@@ -175,6 +178,7 @@ impl Engine {
             ended_sessions: 0,
             membership: Membership::Member,
             latency: LatencyHistogram::new(),
+            speed: Speed::default(),
             hedges: VecDeque::new(),
             avoid_writes_until: None,
             avoid_requests_until: None,
@@ -302,8 +306,9 @@ impl Engine {
     }
 
     /// Returns the cost of sending one more request to this engine, in units of queued requests.
-    /// The cheapest engine gets the request.
-    pub(super) fn request_cost(&self, info: OperationInfo) -> usize {
+    /// The cheapest engine gets the request. As with peak EWMA, the load is multiplied by the
+    /// engine's [`slowdown`](Speed::slowdown).
+    pub(super) fn request_cost(&self, info: OperationInfo, slowdown: usize) -> usize {
         /// An idle engine: a system call and wake-ups on both sides, which a batched write avoids.
         const WAKE_COST: usize = 8;
         /// A busy engine: it reads all new requests at once, and needs no wake-up.
@@ -312,6 +317,8 @@ impl Engine {
         const NETWORK_COST: usize = 8;
         /// A round trip to another zone.
         const ZONE_COST: usize = 16;
+        /// A slow engine is still better than one that will probably fail.
+        const MAX_SLOWDOWN_COST: usize = 1 << 9;
         /// Exceeds any queue length, so that any other engine is preferred.
         const REFUSAL_COST: usize = 1 << 20;
         /// Exceeds any queue length too, but an old answer is better than a refusal.
@@ -325,6 +332,7 @@ impl Engine {
                 0 => WAKE_COST,
                 _ => BUSY_ENGINE_COST,
             }
+            + ((in_flight + WAKE_COST) * (slowdown - 1)).min(MAX_SLOWDOWN_COST)
             + match self.distance {
                 Distance::Near => 0,
                 Distance::OtherMachine => NETWORK_COST,
@@ -422,6 +430,7 @@ impl Engine {
         self.avoid_writes_until = None;
         self.avoid_requests_until = None;
         self.freshness = None;
+        self.speed = Speed::default();
     }
 
     /// Handles the reply to the hello.
@@ -444,7 +453,7 @@ impl Engine {
         now: Instant,
     ) -> Result<(), SendError> {
         let Some(session) = &mut self.session else { return Err(SendError::Full) };
-        session.request(Tag::Call { key, quick }, body, secret)?;
+        session.request(Tag::Call { key, quick, sent: now }, body, secret)?;
         self.counters.requests += 1;
         self.on_request_sent(quick, now);
         Ok(())

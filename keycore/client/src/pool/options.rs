@@ -70,7 +70,7 @@ pub struct PoolEngine {
 /// Settings for hedged requests. A request is also sent to a second engine if the first has
 /// answered nothing for twice the 99th percentile of its recent latencies, clamped to these bounds,
 /// or once half of the time to the request's deadline has passed. It is never sent to an engine
-/// that is just as busy.
+/// that is just as busy, nor early to one that is slow itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hedging {
     /// The minimum delay. Default: 2 ms.

@@ -21,6 +21,7 @@ mod failure;
 mod login;
 mod placement;
 mod protocol;
+mod speed;
 
 /// Fake engines, and a pool that is logged in to all of them.
 struct Setup {

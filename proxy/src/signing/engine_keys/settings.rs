@@ -129,6 +129,7 @@ pub(super) fn signer_status(engine: EngineStatus) -> SignerStatus {
         silences: engine.counters.suspicions,
         timed_answers: engine.counters.timed_answers,
         answer_time: engine.counters.answer_time,
+        slow_latency: None,
     }
 }
 

@@ -20,6 +20,10 @@ const SUSPECT_HEDGE_DELAYS: u32 = 5;
 /// The minimum time without a reply before an engine is suspected.
 const MIN_SUSPECT_TIME: Duration = Duration::from_millis(25);
 
+/// An engine with a higher latency is saturated or slow, and a hedge would only add to its queue.
+/// The pool's own calls don't show this if the load comes from other pools.
+const MAX_HEDGE_TARGET_LATENCY: Duration = Duration::from_millis(50);
+
 /// The minimum interval between ticks, which is the timer's resolution.
 const TICK: Duration = Duration::from_millis(1);
 
@@ -129,11 +133,13 @@ impl Dispatch {
                 .collect();
             let stalls_at = self.engines[index].stalls_at(delay).filter(|at| now < *at);
             let is_faster = |engine: &Engine| {
-                stalls_at.is_none() && engine.stalls_at(delay).is_none_or(|at| now < at)
+                (ignores_pings || engine.speed.latency() < Some(MAX_HEDGE_TARGET_LATENCY))
+                    && stalls_at.is_none()
+                    && engine.stalls_at(delay).is_none_or(|at| now < at)
             };
             let reads_store = self.call(key).is_some_and(|call| call.info.reads_store);
             let freshness = self.engines[index].freshness();
-            let target = self.cheapest_engine(key, |other, engine| {
+            let target = self.cheapest_engine(key, now, |other, engine| {
                 let is_staler = reads_store && engine.freshness() > freshness;
                 engine.is_healthy()
                     && is_less_busy[other]
@@ -226,7 +232,10 @@ impl Dispatch {
     }
 
     fn suspect_after(&self, index: usize) -> Duration {
-        (self.hedge_delay(index) * SUSPECT_HEDGE_DELAYS).max(MIN_SUSPECT_TIME)
+        // A slow engine loses to its hedges, so its histogram does not show its latency.
+        let ceiling = self.options.hedging.unwrap_or_default().ceiling;
+        let latency = self.engines[index].speed.latency().unwrap_or_default().min(ceiling);
+        (self.hedge_delay(index).max(latency) * SUSPECT_HEDGE_DELAYS).max(MIN_SUSPECT_TIME)
     }
 
     /// Returns the silence after which an engine is probed. A single engine is never suspected, so

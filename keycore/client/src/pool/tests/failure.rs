@@ -62,6 +62,8 @@ fn frozen_engine_is_bypassed_and_reused_after_recovery() {
             setup.state(0) == EngineState::Connected { in_flight: 0 }
         })
         .await;
+        // Its late replies make it look slow until its next probe.
+        sleep(Duration::from_millis(100)).await;
         assert!(sign_many(&setup.pool, 40).await.1.is_empty());
         let status = &setup.pool.status()[0];
         assert!(status.counters.requests > requests);
@@ -117,7 +119,7 @@ fn hedging_stays_within_the_budget() {
 }
 
 /// Makes an engine sign one request at a time, each taking `time`.
-fn sign_serially(engine: &FakeEngine, time: Duration) {
+pub(super) fn sign_serially(engine: &FakeEngine, time: Duration) {
     let mut busy_until = Instant::now();
     engine.script(move |request| match request {
         Request::TlsSign(_) => {
@@ -144,7 +146,7 @@ fn a_long_queue_at_an_engine_that_answers_is_not_hedged() {
 }
 
 /// Starts clients that each ask for 20 signatures in turn, with a deadline of a second.
-fn start_clients(pool: &Pool, clients: usize) -> tokio::task::JoinSet<()> {
+pub(super) fn start_clients(pool: &Pool, clients: usize) -> tokio::task::JoinSet<()> {
     // Without a nearer timer, the paused clock would skip the time for answering a ping.
     spawn_local(wait_until("the test ends", || false));
     let mut tasks = tokio::task::JoinSet::new();
