@@ -197,6 +197,8 @@ async fn handle_request(
                 .value(u8::from(verdict.is_ok()));
             status.findings(verdict.as_ref().err(), &engine_status, &generation).write(&mut page);
             sources.metrics.write(&mut page);
+            page.gauge("hsm_proxy_connection_limit", "The value of limits.connections.")
+                .value(generation.limits.connections);
             engine_status.write(&mut page);
             generation.health().write(&mut page);
             generation.earliest_expiries(certs::metrics::MAX_LISTED).write(&mut page);

@@ -22,6 +22,7 @@ mod refusals;
 mod reloads;
 mod requests;
 mod shared_limits;
+mod shortages;
 mod signing_queue;
 mod spans;
 mod streams;
@@ -47,6 +48,7 @@ pub(crate) use refusals::{RefusedConnection, RefusedRequest};
 pub(crate) use reloads::GenerationGuard;
 pub(crate) use requests::{SiteRequests, WorkerRequests};
 pub(crate) use shared_limits::SharedLimitMessage;
+pub(crate) use shortages::Shortage;
 pub(crate) use signing_queue::QueuedHandshake;
 pub(crate) use spans::{SpanResult, Spans};
 pub(crate) use streams::{StreamCounters, StreamResult};
@@ -71,6 +73,7 @@ macro_rules! collectors {
         #[derive(Default)]
         pub(crate) struct Metrics {
             $(pub(crate) $collector: $counters,)*
+            pub(crate) shortages: shortages::Shortages,
             is_exported: AtomicBool,
         }
 

@@ -22,6 +22,7 @@ labels! {
 pub(crate) struct Connections {
     accepted: AtomicU64,
     closed: AtomicU64,
+    limited: AtomicU64,
     pub(crate) cuts: Counters<Cut, { Cut::ALL.len() }>,
 }
 
@@ -32,6 +33,11 @@ impl Connections {
 
     pub(crate) fn closed(&self) {
         self.closed.fetch_add(1, Relaxed);
+    }
+
+    /// Counts a connection that found `limits.connections` reached.
+    pub(crate) fn limited(&self) {
+        self.limited.fetch_add(1, Relaxed);
     }
 
     /// Returns the number of open connections.
@@ -46,6 +52,11 @@ impl Collector for Connections {
         page.gauge("hsm_proxy_connections", "Open client connections.").value(self.open());
         page.counter("hsm_proxy_connections_total", "Client connections accepted.")
             .value(self.accepted.load(Relaxed));
+        page.counter(
+            "hsm_proxy_connections_limited_total",
+            "Client connections that found limits.connections reached.",
+        )
+        .value(self.limited.load(Relaxed));
         let family = page.counter(
             "hsm_proxy_cut_transfers_total",
             "Client connections and streams that timed out during a transfer.",

@@ -1,5 +1,6 @@
 //! The TCP connection of a client, or of an upstream with TLS.
 
+use std::future::{pending, poll_fn};
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker, ready};
@@ -49,6 +50,13 @@ impl Socket {
         let ready = pin!(self.tcp.ready(Interest::READABLE));
         let ready = ready.poll(&mut Context::from_waker(Waker::noop()));
         matches!(ready, Poll::Ready(Ok(ready)) if ready.is_read_closed())
+    }
+
+    /// Waits until the client closes the connection. Never returns if unread data comes first.
+    pub(crate) async fn closed_by_client(&self) {
+        if let Ok(1..) = poll_fn(|cx| self.tcp.poll_peek(cx, &mut ReadBuf::new(&mut [0]))).await {
+            pending().await
+        }
     }
 
     /// Sends a delayed ACK now, and delays no others until the next write (`TCP_QUICKACK`, see

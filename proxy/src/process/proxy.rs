@@ -22,6 +22,7 @@ use crate::generation::{Required, SharedResources, StartError};
 use crate::process::control::{self, Follower, Store};
 use crate::process::reload::{Controlled, Parts, Reloader, WatchedConfig};
 use crate::process::upgrade::{Inherited, Predecessor};
+use crate::signing::SigningBudget;
 use crate::signing::keys::KeySource;
 use crate::sites::handler::Handler;
 use crate::worker::{DrainRounds, LogThrottles, Shared, WorkerCommand, WorkerSetup, listener};
@@ -191,6 +192,7 @@ impl ProxyBuilder {
             engine_status: Arc::new(engine_status),
             connections: connections.clone(),
             fibers: fibers.clone(),
+            budget: SigningBudget::new(Arc::clone(&resources.metrics)),
             log_throttles: LogThrottles::new(),
             drain_rounds: DrainRounds::new(count),
             active_workers: watch::Sender::new(()),

@@ -1,11 +1,11 @@
-//! Limits the number of concurrent full handshakes on a worker, and schedules the waiting ones.
+//! Limits the number of concurrent full handshakes, and makes the others wait. The rules are in
+//! [`schedule`].
 
-mod service_rate;
+mod overload;
+mod schedule;
+mod window;
 
-use std::cell::RefCell;
-use std::collections::{HashMap, VecDeque};
-use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -13,28 +13,19 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::config::{Limits, Timeouts};
 use crate::metrics::{Metrics, QueuedHandshake};
-use service_rate::ServiceRate;
+use schedule::{Grant, Position, Schedule};
 
-/// The minimum time between searches of a full queue for cancelled handshakes. Searching for each
-/// refused client would cost more than its handshake.
-const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+/// The wait after which a QUIC client has probably left. Its packets can't be read while it is
+/// queued, and a client that times out sends none.
+const PRESUMED_QUIC_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The queue length that a site may use however many handshakes of other sites are waiting.
-const SHORT_QUEUE: usize = 100;
-
-/// One worker's slots for full handshakes. Each worker has an equal share of the process's slots
-/// and its own budget, so no lock is needed.
+/// The slots for full handshakes. A handshake acquires one before its key exchange, and releases it
+/// once it has its signature.
 ///
-/// A handshake acquires a slot before its key exchange and releases it once it has its signature.
-/// If no slot is free, it waits in its site's FIFO queue. Sites are served round-robin: while one
-/// site is flooded, the first waiter of another waits for at most one handshake per site. A
-/// per-site limit keeps one site from taking all slots.
-///
-/// A handshake that would not get a slot in time to finish is refused, before it costs a key
-/// exchange.
+/// All workers share the budget. With many workers and a slow key, even one slot for each would put
+/// seconds of work into the engines.
 pub(crate) struct SigningBudget {
-    slots: Rc<RefCell<Slots>>,
-    workers: usize,
+    schedule: Mutex<Schedule<oneshot::Sender<Slot>>>,
     metrics: Arc<Metrics>,
 }
 
@@ -47,6 +38,8 @@ pub(crate) struct BudgetLimits {
     waiting: usize,
     total_waiting: usize,
     start_by: Instant,
+    /// A longer wait counts as a lost client, although the handshake continues.
+    presumed_timeout: Duration,
 }
 
 impl BudgetLimits {
@@ -60,209 +53,115 @@ impl BudgetLimits {
             total_waiting: limits.connections.div_ceil(2),
             // The rest is for the client's reply.
             start_by: accepted + timeouts.handshake / 10 * 9,
+            presumed_timeout: Duration::MAX,
         }
     }
 
     /// Like [`Self::new`], for QUIC. Its handshakes hold a fiber while they wait.
     pub(crate) fn for_quic(limits: &Limits, timeouts: &Timeouts, accepted: Instant) -> Self {
         let tcp = Self::new(limits, timeouts, accepted);
-        Self { waiting: tcp.waiting.min(limits.handshakes.div_ceil(4)), ..tcp }
+        let waiting = tcp.waiting.min(limits.handshakes.div_ceil(4));
+        Self { waiting, presumed_timeout: PRESUMED_QUIC_TIMEOUT, ..tcp }
     }
 }
 
 /// A permit for one signature. Dropping it admits the next handshake.
 pub(super) struct Slot {
-    slots: Rc<RefCell<Slots>>,
-    site: Arc<str>,
-    /// Whether the handshake was queued before it got this slot.
-    pub(super) was_queued: bool,
+    budget: Arc<SigningBudget>,
+    grant: Grant,
+    /// How long the handshake has waited for this slot.
+    pub(super) wait: Duration,
+    /// How long the signature was queued in an engine. `None` until it is requested.
+    pub(super) engine_wait: Option<Duration>,
 }
 
-/// The site's queue of waiting handshakes is full, or too long for the handshake timeout.
+/// The site is overloaded, or its queue is full or too long for the handshake timeout.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct QueueFull;
 
-#[derive(Default)]
-struct Slots {
-    limit: usize,
-    site_limit: usize,
-    in_use: usize,
-    /// The sites that hold a slot or have waiting handshakes.
-    sites: HashMap<Arc<str>, SiteQueue>,
-    /// Round-robin order of the sites that have, or recently had, waiting handshakes.
-    rotation: VecDeque<Arc<str>>,
-}
-
-#[derive(Default)]
-struct SiteQueue {
-    in_use: usize,
-    waiting: VecDeque<oneshot::Sender<Slot>>,
-    /// Whether the site is in [`Slots::rotation`].
-    is_scheduled: bool,
-    /// The rate at which handshakes have left the queue since it was last empty.
-    rate: ServiceRate,
-    /// When cancelled handshakes were last removed from a full queue.
-    swept_at: Option<Instant>,
+/// Removes a handshake from its queue when dropped.
+struct Waiter<'a> {
+    budget: &'a SigningBudget,
+    site: &'a str,
+    position: Position,
+    /// Dropped after the removal, so that slots are rarely sent to a closed channel.
+    receiver: oneshot::Receiver<Slot>,
 }
 
 impl SigningBudget {
-    /// Creates the budget for one of `workers` workers.
-    pub(crate) fn new(workers: usize, metrics: Arc<Metrics>) -> Self {
-        Self { slots: Rc::default(), workers, metrics }
+    pub(crate) fn new(metrics: Arc<Metrics>) -> Arc<Self> {
+        Arc::new(Self { schedule: Mutex::new(Schedule::new()), metrics })
     }
 
-    /// Waits for a slot for a handshake of this site.
+    /// Waits for a slot for a handshake of this site. Drop the future if the client leaves.
     pub(super) async fn acquire(
-        &self,
+        self: &Arc<Self>,
         site: &str,
         limits: BudgetLimits,
     ) -> Result<Slot, QueueFull> {
-        if let Some(slot) = self.try_acquire(site, limits) {
-            return Ok(slot);
-        }
-        let receiver = {
-            let mut slots = self.slots.borrow_mut();
-            let site = slots.intern(site);
-            let is_crowded = self.metrics.signing_queue.waiting() as usize >= limits.total_waiting;
-            let limit = if is_crowded { limits.waiting.min(SHORT_QUEUE) } else { limits.waiting };
-            slots.enqueue(site, self.share(limit), limits.start_by)?
+        let mut waiter = {
+            let mut schedule = self.schedule();
+            if let Some(grant) = schedule.try_grant(site, &limits) {
+                return Ok(self.slot(grant));
+            }
+            let (sender, receiver) = oneshot::channel();
+            let position = schedule.enqueue(site, sender, &limits, Instant::now());
+            Waiter { budget: self, site, position, receiver }
         };
         let _waiting = QueuedHandshake::begin(&self.metrics.signing_queue);
-        // A waiter's sender is dropped only with the whole budget.
-        timeout_at(limits.start_by, receiver).await.ok().and_then(Result::ok).ok_or(QueueFull)
+        let slot = timeout_at(limits.start_by, &mut waiter.receiver).await;
+        let mut slot = slot.ok().and_then(Result::ok).ok_or(QueueFull)?;
+        slot.wait = waiter.position.queued_at.elapsed();
+        Ok(slot)
     }
 
-    /// Acquires a slot if one is available without waiting.
-    pub(super) fn try_acquire(&self, site: &str, limits: BudgetLimits) -> Option<Slot> {
-        let mut slots = self.slots.borrow_mut();
-        slots.resize(self.share(limits.slots), self.share(limits.per_site));
-        let site = slots.intern(site);
-        slots.has_free_slot(&site).then(|| slots.take(&self.slots, site))
+    /// Records that a client has left after it got its slot. A queue that grows slowly loses all
+    /// its clients this way, long before one leaves while it waits.
+    pub(super) fn on_client_left(&self, site: &str, wait: Duration) {
+        self.schedule().on_client_left(site, wait, Instant::now());
     }
 
-    fn share(&self, total: usize) -> usize {
-        total.div_ceil(self.workers.max(1))
+    /// Acquires a slot for a handshake that can't wait.
+    pub(super) fn try_acquire(self: &Arc<Self>, site: &str, limits: BudgetLimits) -> Option<Slot> {
+        let grant = self.schedule().grant_early(site, &limits, Instant::now())?;
+        Some(self.slot(grant))
+    }
+
+    fn slot(self: &Arc<Self>, grant: Grant) -> Slot {
+        Slot { budget: Arc::clone(self), grant, wait: Duration::ZERO, engine_wait: None }
+    }
+
+    fn schedule(&self) -> MutexGuard<'_, Schedule<oneshot::Sender<Slot>>> {
+        self.schedule.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.slots.borrow_mut().release(&self.site);
-        loop {
-            let Some((waiter, site)) = self.slots.borrow_mut().next() else { return };
-            let mut slot = self.slots.borrow_mut().take(&self.slots, site);
-            slot.was_queued = true;
-            // Can't fail: `next` just saw the receiver open, and it belongs to this thread.
-            let _ = waiter.send(slot);
-        }
-    }
-}
-
-impl Slots {
-    /// Sets new limits. Additional slots are handed to waiters when the next slot is released.
-    fn resize(&mut self, limit: usize, site_limit: usize) {
-        (self.limit, self.site_limit) = (limit, site_limit);
-    }
-
-    fn intern(&self, site: &str) -> Arc<str> {
-        self.sites.get_key_value(site).map_or_else(|| site.into(), |(name, _)| Arc::clone(name))
-    }
-
-    /// Whether a handshake of this site can get a slot without waiting.
-    fn has_free_slot(&self, site: &str) -> bool {
-        let queue = self.sites.get(site);
-        self.in_use < self.limit
-            && queue.is_none_or(|queue| queue.in_use < self.site_limit && queue.waiting.is_empty())
-    }
-
-    fn take(&mut self, this: &Rc<RefCell<Self>>, site: Arc<str>) -> Slot {
-        self.in_use += 1;
-        self.sites.entry(Arc::clone(&site)).or_default().in_use += 1;
-        Slot { slots: Rc::clone(this), site, was_queued: false }
-    }
-
-    fn release(&mut self, site: &str) {
-        self.in_use -= 1;
-        if let Some(queue) = self.sites.get_mut(site) {
-            queue.in_use -= 1;
-            if queue.in_use == 0 && !queue.is_scheduled {
-                self.sites.remove(site);
-            }
-        }
-    }
-
-    fn enqueue(
-        &mut self,
-        site: Arc<str>,
-        limit: usize,
-        start_by: Instant,
-    ) -> Result<oneshot::Receiver<Slot>, QueueFull> {
-        if limit == 0 {
-            return Err(QueueFull);
+        let mut schedule = self.budget.schedule();
+        schedule.release(&self.grant, self.engine_wait);
+        if !schedule.has_queues() {
+            return;
         }
         let now = Instant::now();
-        let queue = self.sites.entry(Arc::clone(&site)).or_default();
-        if !queue.has_room(limit, start_by, now) {
-            return Err(QueueFull);
+        let admitted: Vec<_> = std::iter::from_fn(|| schedule.next(now)).collect();
+        // If a waiter has just left, sending drops its slot, which needs the lock.
+        drop(schedule);
+        for (waiter, grant) in admitted {
+            let _ = waiter.send(self.budget.slot(grant));
         }
-        let (waiter, receiver) = oneshot::channel();
-        queue.waiting.push_back(waiter);
-        if !queue.is_scheduled {
-            queue.is_scheduled = true;
-            self.rotation.push_back(site);
-        }
-        Ok(receiver)
-    }
-
-    /// Dequeues the next handshake that may have a slot, if a slot is free.
-    fn next(&mut self) -> Option<(oneshot::Sender<Slot>, Arc<str>)> {
-        if self.in_use >= self.limit {
-            return None;
-        }
-        for _ in 0..self.rotation.len() {
-            let site = self.rotation.pop_front()?;
-            let queue = self.sites.get_mut(&site)?;
-            while queue.waiting.front().is_some_and(oneshot::Sender::is_closed) {
-                queue.waiting.pop_front();
-            }
-            if queue.waiting.is_empty() {
-                queue.is_scheduled = false;
-                if queue.in_use == 0 {
-                    self.sites.remove(&site);
-                }
-                continue;
-            }
-            self.rotation.push_back(Arc::clone(&site));
-            if queue.in_use < self.site_limit {
-                queue.rate.record(Instant::now());
-                return queue.waiting.pop_front().map(|waiter| (waiter, site));
-            }
-        }
-        None
     }
 }
 
-impl SiteQueue {
-    /// Whether another handshake fits into the queue, and would get its signature by `start_by`.
-    fn has_room(&mut self, limit: usize, start_by: Instant, now: Instant) -> bool {
-        // Cancelled handshakes don't count. Those that timed out are at the front.
-        while self.waiting.front().is_some_and(oneshot::Sender::is_closed) {
-            self.waiting.pop_front();
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        if !self.receiver.is_terminated() {
+            self.budget.schedule().cancel(self.site, self.position, Instant::now());
         }
-        let is_sweep_due = self.swept_at.is_none_or(|last| last + SWEEP_INTERVAL <= now);
-        if self.waiting.len() >= limit && is_sweep_due {
-            self.swept_at = Some(now);
-            self.waiting.retain(|waiter| !waiter.is_closed());
-        }
-        let length = self.waiting.len();
-        if length == 0 {
-            self.rate.restart(now);
-        }
-        // A handshake holds its slot until about `in_use` others have finished.
-        let time = self.rate.time_for(length + self.in_use, now);
-        length < limit && time <= start_by.saturating_duration_since(now)
     }
 }
 
+#[cfg(test)]
+mod simulation;
 #[cfg(test)]
 mod tests;

@@ -6,7 +6,7 @@ use std::future::Future;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rustls::SignatureScheme;
 use rustls::sign::CertifiedKey;
@@ -43,7 +43,7 @@ pub(crate) struct InProgress {
 
 /// A handshake's state in the signing budget.
 pub(crate) struct Admission {
-    budget: Rc<SigningBudget>,
+    budget: Arc<SigningBudget>,
     /// The queue's key: the site's name, or the SNI name if that has its own certificate.
     site: Box<str>,
     limits: BudgetLimits,
@@ -53,6 +53,8 @@ pub(crate) struct Admission {
     signature_requested: Cell<bool>,
     /// Held from before the key exchange until the signature arrives.
     slot: RefCell<Option<Slot>>,
+    /// How long the handshake has waited for its slot.
+    wait: Cell<Duration>,
     /// The handshake got no slot.
     refused: Cell<bool>,
 }
@@ -61,18 +63,19 @@ impl Admission {
     /// Creates the state for a handshake with `site`. If `resumes` is set, the handshake takes no
     /// slot unless it turns out to need a signature.
     pub(crate) fn new(
-        budget: &Rc<SigningBudget>,
+        budget: &Arc<SigningBudget>,
         site: &str,
         limits: BudgetLimits,
         resumes: bool,
     ) -> Self {
         Self {
-            budget: Rc::clone(budget),
+            budget: Arc::clone(budget),
             site: site.into(),
             limits,
             resumes,
             signature_requested: Cell::new(false),
             slot: RefCell::new(None),
+            wait: Cell::default(),
             refused: Cell::new(false),
         }
     }
@@ -83,6 +86,7 @@ impl Admission {
             return Ok(());
         }
         let slot = self.budget.acquire(&self.site, self.limits).await?;
+        self.wait.set(slot.wait);
         self.slot.replace(Some(slot));
         Ok(())
     }
@@ -130,9 +134,17 @@ impl InProgress {
         self.admission.signature_requested.get()
     }
 
-    /// Whether the handshake had to wait for the slot that it holds.
-    pub(crate) fn was_queued(&self) -> bool {
-        self.admission.slot.borrow().as_ref().is_some_and(|slot| slot.was_queued)
+    /// Records how long the signature was queued in an engine, which adjusts the budget.
+    pub(super) fn record_engine_wait(&self, wait: Duration) {
+        if let Some(slot) = &mut *self.admission.slot.borrow_mut() {
+            slot.engine_wait = Some(wait);
+        }
+    }
+
+    /// Records that the client has closed the connection during the handshake.
+    pub(crate) fn record_disconnect(&self) {
+        let Admission { budget, site, wait, .. } = &self.admission;
+        budget.on_client_left(site, wait.get());
     }
 
     /// Releases the slot while the handshake waits for the client.
@@ -146,7 +158,9 @@ impl InProgress {
     pub(super) fn may_sign(&self) -> bool {
         let admission = &self.admission;
         admission.signature_requested.set(true);
-        if admission.slot.borrow().is_some() {
+        if let Some(slot) = &mut *admission.slot.borrow_mut() {
+            // A key source that reports no wait is limited only by the settings.
+            slot.engine_wait = Some(Duration::ZERO);
             return true;
         }
         let Some(slot) = admission.budget.try_acquire(&admission.site, admission.limits) else {

@@ -50,7 +50,7 @@ use crate::certs::directory::LookupError;
 use crate::certs::selection::KeyKinds;
 use crate::certs::{chain, cnsa2};
 use crate::challenges::{is_acme_validation, validated_address};
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, Shortage};
 use crate::next_poll::next_poll;
 use crate::peers::proxy_protocol::Endpoints;
 use crate::peers::socket::Socket;
@@ -63,7 +63,7 @@ pub(crate) struct Handshaker {
     stacks: StackPool,
     /// The limit of fibers in the process.
     fibers: Capacity,
-    budget: Rc<SigningBudget>,
+    budget: Arc<SigningBudget>,
     metrics: Arc<Metrics>,
 }
 
@@ -135,10 +135,10 @@ impl Handshaker {
     pub(crate) fn new(
         stacks: StackPool,
         fibers: Capacity,
-        budget: SigningBudget,
+        budget: Arc<SigningBudget>,
         metrics: Arc<Metrics>,
     ) -> Self {
-        Self { stacks, fibers, budget: Rc::new(budget), metrics }
+        Self { stacks, fibers, budget, metrics }
     }
 
     /// Reads the ClientHello of a new connection. Drop the future to cancel it.
@@ -190,14 +190,21 @@ impl Handshaker {
             let is_tls12 = selection.site.certificates.prefers_ml_dsa() && lacks_tls13(&records);
             (will_resume(&records, &selection.config, name.as_deref()), is_tls12)
         };
-        let Some(progress) = self.admit(&selection, &info, signing_failed, resumes, limits).await
-        else {
+        let socket = start.io.get_mut();
+        let disconnected = || HandshakeError::Disconnected(io::ErrorKind::UnexpectedEof.into());
+        let admitted = tokio::select! {
+            biased;
+            admitted = self.admit(&selection, &info, signing_failed, resumes, limits) => admitted,
+            () = socket.closed_by_client() => return Err(disconnected()),
+        };
+        if socket.is_closed_by_client() {
+            admitted.inspect(|progress| progress.record_disconnect());
+            return Err(disconnected());
+        }
+        let Some(progress) = admitted else {
             return Err(refuse(&mut start.io, &INTERNAL_ERROR, HandshakeError::SigningBudget).await);
         };
         progress.lacks_tls13.set(is_tls12);
-        if progress.was_queued() && start.io.get_mut().is_closed_by_client() {
-            return Err(HandshakeError::Disconnected(io::ErrorKind::UnexpectedEof.into()));
-        }
         let Selection { site, config, .. } = selection;
         if site.stream.is_some() {
             start.io.withhold_all_tickets();
@@ -231,6 +238,7 @@ impl Handshaker {
         let admission = Admission::new(&self.budget, queue, limits, resumes);
         if admission.acquire().await.is_err() {
             site.requests.handshake_refused();
+            self.metrics.shortages.record(Shortage::Signatures(site.name().into()));
             return None;
         }
         Some(Rc::new(InProgress::new(
@@ -427,7 +435,11 @@ where
     if !progress.has_signing_failed() {
         // A write error is ignored: the connection is being closed anyway.
         let _ = poll_fn(|cx| Poll::Ready(handshake_io.poll_release(cx))).await;
-        return HandshakeError::from_io(error);
+        let error = HandshakeError::from_io(error);
+        if let HandshakeError::Disconnected(_) = error {
+            progress.record_disconnect();
+        }
+        return error;
     }
     refuse(&mut handshake_io.into_inner(), &INTERNAL_ERROR, signing_error(error, progress, site))
         .await

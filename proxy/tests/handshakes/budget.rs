@@ -38,6 +38,7 @@ fn flood_at_one_site_is_bounded_and_does_not_affect_others() {
         "hsm_proxy_refused_handshakes_total{site=\"slow.example\"} 20\n",
         "hsm_proxy_handshakes_total{result=\"signing-budget\"} 20\n",
         "hsm_proxy_signing_queue 3\n",
+        "hsm_proxy_findings{kind=\"overload\"} 1\n",
     ] {
         assert!(metrics.contains(line), "{line}{metrics}");
     }
@@ -124,8 +125,9 @@ fn clients_that_disconnect_while_queued_cost_no_signature() {
     let impatient: Vec<_> = (0..3).map(|_| Client::new(&proxy).hello("a.example")).collect();
     proxy.wait_for_metric("hsm_proxy_signing_queue 3\n");
     drop(impatient);
+    proxy.wait_for_metric("hsm_proxy_signing_queue 0\n");
     let patient = proxy.connect_in_background("a.example");
-    proxy.wait_for_metric("hsm_proxy_signing_queue 4\n");
+    proxy.wait_for_metric("hsm_proxy_signing_queue 1\n");
     proxy.release();
     slow.join().unwrap().unwrap();
     patient.join().unwrap().unwrap();
@@ -164,4 +166,18 @@ fn refusal_after_a_hello_retry_request_sends_an_alert() {
     proxy.wait_for_metric("hsm_proxy_refused_handshakes_total{site=\"a.example\"} 1\n");
     proxy.release();
     slow.join().unwrap().unwrap();
+}
+
+#[test]
+fn a_wait_at_the_connection_limit_is_a_finding() {
+    let mut config = config(&[&["a.example"]]);
+    config.limits.connections = 1;
+    let proxy = TestProxy::start(config, Signing::Immediate);
+    let open = Client::new(&proxy).connect("a.example").unwrap();
+    proxy.wait_for_metric("hsm_proxy_findings{kind=\"connection-limit\"} 0\n");
+    let waiting = proxy.connect_in_background("a.example");
+    proxy.wait_for_metric("hsm_proxy_findings{kind=\"connection-limit\"} 1\n");
+    proxy.wait_for_metric("hsm_proxy_connections_limited_total 1\n");
+    drop(open);
+    waiting.join().unwrap().unwrap();
 }

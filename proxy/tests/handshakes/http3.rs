@@ -120,7 +120,8 @@ fn pending_signatures_delay_no_other_handshake_or_request() {
     let proxy = TestProxy::start(config, Signing::WhenReleased { site: SLOW });
     with_clients(async {
         let slow: Vec<_> = (0..20).map(|_| in_background(&proxy, SLOW)).collect();
-        proxy.wait_for_signatures(20);
+        proxy.wait_for_signatures(8);
+        proxy.wait_for_metric("hsm_proxy_signing_queue 12\n");
         for _ in 0..20 {
             in_background(&proxy, A).await.unwrap().unwrap();
         }

@@ -155,8 +155,8 @@ fn worker_keeps_serving_while_signatures_are_pending() {
     config.proxy.workers = 1;
     let proxy = TestProxy::start(config, Signing::WhenReleased { site: "slow.example" });
     let slow: Vec<_> = (0..20).map(|_| proxy.connect_in_background("slow.example")).collect();
-    proxy.wait_for_signatures(20);
-    // Twenty handshakes wait inside `sign`. Meanwhile another site's handshakes succeed on the same
+    proxy.wait_for_signatures(8);
+    // Eight handshakes wait inside `sign`. Meanwhile another site's handshakes succeed on the same
     // thread.
     let mut connection = Client::new(&proxy).connect("a.example").unwrap();
     assert!(get(&mut connection, "a.example").starts_with("HTTP/1.1 200"));
@@ -170,12 +170,11 @@ fn worker_keeps_serving_while_signatures_are_pending() {
 fn a_handshake_without_a_signature_times_out_and_leaves_nothing_behind() {
     let mut config = config(&[&["slow.example"], &["a.example"]]);
     config.proxy.workers = 1;
-    config.limits.handshakes = 50;
+    config.limits.handshakes = 8;
     config.timeouts.handshake = Duration::from_millis(200);
     let proxy = TestProxy::start(config, Signing::WhenReleased { site: "slow.example" });
     for round in 1..=3 {
-        let clients: Vec<_> =
-            (0..50).map(|_| proxy.connect_in_background("slow.example")).collect();
+        let clients: Vec<_> = (0..8).map(|_| proxy.connect_in_background("slow.example")).collect();
         for client in clients {
             assert!(client.join().unwrap().is_err(), "round {round}: the handshake must time out");
         }
@@ -184,7 +183,7 @@ fn a_handshake_without_a_signature_times_out_and_leaves_nothing_behind() {
     // All permits of `limits.handshakes` are free again.
     Client::new(&proxy).connect("a.example").unwrap();
     assert!(
-        proxy.metrics().contains("hsm_proxy_handshakes_total{result=\"timed-out\"} 150\n"),
+        proxy.metrics().contains("hsm_proxy_handshakes_total{result=\"timed-out\"} 24\n"),
         "{}",
         proxy.metrics()
     );
@@ -207,10 +206,9 @@ fn disconnects_during_signing_do_not_affect_other_clients() {
     let mut config = config(&[&["slow.example"], &["a.example"]]);
     config.proxy.workers = 1;
     let proxy = TestProxy::start(config, Signing::WhenReleased { site: "slow.example" });
-    for _ in 0..20 {
-        Client::new(&proxy).hello_and_disconnect("slow.example");
-    }
-    proxy.wait_for_signatures(20);
+    let clients: Vec<_> = (0..20).map(|_| Client::new(&proxy).hello("slow.example")).collect();
+    proxy.wait_for_signatures(8);
+    drop(clients);
     proxy.release();
     Client::new(&proxy).connect("a.example").unwrap();
     proxy.wait_for_metric("hsm_proxy_handshakes_total{result=\"client-gone\"} 20\n");

@@ -44,8 +44,8 @@ pub(crate) enum HandshakeError {
     Lookup(LookupError),
     /// The site has too many handshakes waiting for signatures.
     #[error(
-        "limits.signature-queue is reached, or the wait would exceed timeouts.handshake: too many \
-         of the site's handshakes wait for signatures"
+        "too many of the site's handshakes wait for signatures: it is overloaded, or \
+         limits.signature-queue is reached"
     )]
     SigningBudget,
     /// No engine signed.

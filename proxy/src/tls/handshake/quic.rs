@@ -216,6 +216,9 @@ fn handshake_error(
         }
         (None, _, ConnectionError::TransportError(error)) => HandshakeError::Quic(error.code),
         // The reason may contain text from the client, which is kept out of the log.
-        (None, ..) => HandshakeError::Disconnected(io::ErrorKind::ConnectionAborted.into()),
+        (None, ..) => {
+            admitted.inspect(|it| it.progress.record_disconnect());
+            HandshakeError::Disconnected(io::ErrorKind::ConnectionAborted.into())
+        }
     }
 }

@@ -256,11 +256,6 @@ impl Client {
         Ok(Connection { stream: StreamOwned::new(tls, stream) })
     }
 
-    /// Sends the first message, and disconnects.
-    pub(crate) fn hello_and_disconnect(&self, name: &str) {
-        drop(self.hello(name));
-    }
-
     /// Sends the first message, and returns everything that the proxy sends until it closes.
     pub(crate) fn hello_and_read(&self, name: &str) -> Vec<u8> {
         let mut answer = Vec::new();
