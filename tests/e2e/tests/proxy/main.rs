@@ -41,6 +41,7 @@ mod settings;
 mod shortage;
 mod side_by_side;
 mod site_options;
+mod slow_engines;
 mod soak;
 mod status_page;
 mod stolen_proxy;

@@ -22,10 +22,12 @@ const PAUSE: Duration = Duration::from_secs(2);
 
 type Event = fn(&mut Servers, u16);
 
-const EVENTS: [(&str, Event); 9] = [
+const EVENTS: [(&str, Event); 11] = [
     ("kill an engine", |servers, replica| servers.kill(replica)),
     ("freeze an engine inside a commit", |servers, replica| servers.freeze_in_commit(replica)),
     ("freeze an engine, and reload", |servers, replica| servers.freeze_and_reload(replica)),
+    ("slow an engine down", |servers, replica| servers.slow_down(replica)),
+    ("make an engine refuse", |servers, replica| servers.refuse(replica)),
     ("reload the engines", |servers, _| servers.reload_engines()),
     ("upgrade the engines", |servers, _| servers.upgrade_engines()),
     ("reload the proxies 20 times", |servers, _| (0..20).for_each(|_| servers.reload_proxies())),

@@ -2,6 +2,7 @@
 //!
 //! Only the second proxy is upgraded, so that the first gets old. The period of ticket keys is not
 //! configurable, so the proxies' wall clock starts in the past, and advances in steps.
+//! Only the first reaches the engines through relays, so that the second sees their real sockets.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -13,7 +14,10 @@ use hsm_e2e::front::replace;
 use hsm_e2e::{
     Installation, InstallationOptions, Orphan, Program, Upstream, address, binary, run, tool, wait,
 };
-use rustix::process::{Flock, FlockType, Pid, Signal, fcntl_getlk, kill_process};
+use hsm_hosts::DelayRelay;
+use rustix::process::{
+    Flock, FlockType, Pid, Resource, Rlimit, Signal, fcntl_getlk, getrlimit, kill_process, prlimit,
+};
 
 /// Each site's name, and the kind of its key. The engines' workers sign with RSA, and also log in.
 pub(super) const SITES: [(&str, &str); 2] = [("ec.test", "ec --curve p256"), ("rsa.test", "rsa")];
@@ -26,10 +30,17 @@ const MAX_LAG_HOURS: u32 = 300 * 24;
 /// The byte of `store.db-shm` that SQLite locks during a commit.
 const WRITE_LOCK: u64 = 120;
 
+/// How long an engine refuses, or has each of its delays.
+const FAULT_DURATION: Duration = Duration::from_secs(2);
+
+const RELAY_SOCKETS: [&str; 2] = ["relay-0.sock", "relay-1.sock"];
+
 pub(super) struct Servers {
     proxies: Vec<Program>,
     successor: Option<Orphan>,
     addresses: [SocketAddr; 2],
+    relays: [DelayRelay; 2],
+    _supervisor: Program,
     engines: Installation,
     upstream: Upstream,
     reloads: u32,
@@ -41,13 +52,26 @@ impl Servers {
     pub(super) fn start() -> Self {
         tool::require("faketime");
         let configuration = "session-lifetime = '60s'\nlog = 'error'\n[audit-retention]\nmib = 256";
-        let engines =
+        let mut engines =
             Installation::start(InstallationOptions { configuration, ..Default::default() });
         engines.initialize();
+        engines.stop_engines(Signal::TERM);
+        // The signal would kill a replica in `refuse`.
+        let script = "trap '' XFSZ; exec \"$0\" run --config engine.toml";
+        let supervisor = Program::start(
+            engines.command("sh".as_ref(), &["-c", script]).arg(binary("hsm-engine")),
+        );
+        let relays = [0, 1].map(|replica| {
+            wait::eventually("the replica serves", || serves(&engines, replica));
+            let socket = engines.path(RELAY_SOCKETS[usize::from(replica)]);
+            DelayRelay::start(&socket, &engines.socket(replica)).unwrap()
+        });
         let mut servers = Self {
             proxies: Vec::new(),
             successor: None,
             addresses: address::free(),
+            relays,
+            _supervisor: supervisor,
             engines,
             upstream: Upstream::start(),
             reloads: 0,
@@ -130,6 +154,27 @@ impl Servers {
         });
     }
 
+    pub(super) fn slow_down(&self, replica: u16) {
+        let relay = &self.relays[usize::from(replica)];
+        for millis in [30, 200] {
+            relay.set_delay(Duration::from_millis(millis));
+            std::thread::sleep(FAULT_DURATION);
+        }
+        relay.set_delay(Duration::ZERO);
+    }
+
+    /// Keeps a replica from writing its audit log, without which it refuses to sign.
+    pub(super) fn refuse(&self, replica: u16) {
+        let pid = Pid::from_raw(self.engines.pid(replica)).unwrap();
+        let usual = getrlimit(Resource::Fsize);
+        prlimit(Some(pid), Resource::Fsize, Rlimit { current: Some(1), ..usual }).unwrap();
+        wait::eventually("the replica refuses", || !serves(&self.engines, replica));
+        std::thread::sleep(FAULT_DURATION);
+        assert!(serves(&self.engines, 1 - replica));
+        let _may_be_replaced = prlimit(Some(pid), Resource::Fsize, usual);
+        wait::eventually("the replica serves again", || serves(&self.engines, replica));
+    }
+
     pub(super) fn reload_engines(&self) {
         let reload = ["reload", "--config", "engine.toml"];
         run(&mut self.engines.command(&binary("hsm-engine"), &reload)).success();
@@ -195,7 +240,11 @@ impl Servers {
              [hsm]\nengines = {:?}\nuser = 'web'\npassword-file = {:?}\n",
             self.addresses[index],
             path(&format!("proxy-{index}.pid")),
-            [0, 1].map(|replica| self.engines.socket(replica)),
+            if index == 0 {
+                RELAY_SOCKETS.map(path)
+            } else {
+                [0, 1].map(|replica| self.engines.socket(replica))
+            },
             path("web"),
         );
         for (site, _) in SITES {
@@ -237,6 +286,11 @@ impl Drop for Servers {
             eprintln!("proxy {index}:\n{}", lines[lines.len().saturating_sub(60)..].join("\n"));
         }
     }
+}
+
+/// Returns whether a replica accepts a login, which it must audit.
+fn serves(engines: &Installation, replica: u16) -> bool {
+    run(&mut engines.hsm_at(&[replica], "--user ca --password-file ca key list")).code == Some(0)
 }
 
 fn signal(pid: i32, signal: Signal) {
