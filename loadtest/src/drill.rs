@@ -81,7 +81,8 @@ impl Adaptation {
 pub enum Fault {
     /// SIGKILL. The supervisor must restart the engine.
     Kill,
-    /// SIGSTOP, followed by SIGCONT after this time or when the load ends.
+    /// SIGSTOP, followed by SIGCONT after this time, at the first failed handshake, or when the
+    /// load ends.
     Stop(Duration),
 }
 
@@ -322,9 +323,12 @@ impl Drill {
             Fault::Stop(duration) => {
                 let engine = process.freeze()?;
                 mark("is frozen");
-                let _elapsed =
-                    tokio::time::timeout(duration, finished_rx.wait_for(|finished| *finished))
-                        .await;
+                tokio::select! {
+                    () = tokio::time::sleep(duration) => {}
+                    _ = finished_rx.wait_for(|finished| *finished) => {}
+                    // Other clients of the server are failing too.
+                    () = first_failure(load) => {}
+                }
                 drop(engine);
                 mark("is resumed");
                 record.frozen = Some(fault_start.elapsed());
@@ -404,6 +408,12 @@ impl Trigger {
     #[deprecated(note = "renamed to `midpoint`")]
     pub fn middle_of(limit: LoadLimit) -> Self {
         Self::midpoint(limit)
+    }
+}
+
+async fn first_failure(load: &LoadHandle) {
+    while let (_, 0) = load.counts() {
+        tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 

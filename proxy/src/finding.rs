@@ -54,6 +54,7 @@ labels! {
         Stale = "stale",
         StaleFile = "stale-file",
         NoIntermediates = "no-intermediates",
+        KeyType = "key-type",
         NotStapled = "not-stapled",
         ServerFailing = "server-failing",
         RequestsFailing = "requests-failing",
@@ -125,6 +126,7 @@ impl Kind {
             Self::NoIntermediates => {
                 "install the leaf with exactly its own intermediates; if it has them, restart"
             }
+            Self::KeyType => "give the site a certificate with a P-256, P-384 or RSA key",
             Self::NotStapled => "fetch a current response into the site's `ocsp` file",
             Self::ServerFailing => {
                 "check the application and its address, and any health-check and health-host"

@@ -13,7 +13,7 @@ use keycore_engine::UnsealSecret;
 use keycore_files::Resources;
 use keycore_service::StaleSocketError;
 use keycore_store::{SqliteStore, Store};
-use keycore_wire::Ping;
+use keycore_wire::{EngineHealth, EngineProblems, Ping, ReplyError};
 use rustix::fs::Access;
 
 use crate::config::{Config, Unseal};
@@ -112,20 +112,32 @@ pub(crate) fn sizing_warnings(config: &Config) -> Vec<String> {
     warnings
 }
 
-/// Returns a warning for each running replica that does not answer.
-pub(crate) fn silent_replicas(config: &Config) -> impl Iterator<Item = String> {
+/// Returns a warning for each running replica that can't sign.
+pub(crate) fn replica_warnings(config: &Config) -> impl Iterator<Item = String> {
     // A replica's lock file is kept while the supervisor runs it, or tries to.
     let is_running = Lock::is_held(&config.supervisor_lock_path());
     let running = move |index: &u16| is_running && config.lock_path(*index).exists();
     (0..config.replicas).filter(running).filter_map(|index| {
         let socket = config.socket_path(index);
         // One that has too many connections answers with a refusal.
-        probe::ask(&socket, &Ping).err().filter(|error| error.kind() != ErrorKind::InvalidData)?;
-        Some(format!(
-            "replica {index} does not answer at {}; if that lasts for a minute, the engines' log \
-             says why it is not replaced",
-            socket.display()
-        ))
+        if probe::ask(&socket, &Ping).is_err_and(|error| error.kind() != ErrorKind::InvalidData) {
+            return Some(format!(
+                "replica {index} does not answer at {}; if that lasts for a minute, the engines' \
+                 log says why it is not replaced",
+                socket.display()
+            ));
+        }
+        let health = match probe::ask(&socket, &EngineHealth).map_err(io::Error::downcast) {
+            Ok(problems) => Ok(problems),
+            Err(Ok(ReplyError::Refused(refusal))) => Err(refusal),
+            Err(Err(error)) if error.kind() == ErrorKind::WouldBlock => {
+                return Some(format!(
+                    "replica {index} is too slow to report whether it can sign; check again"
+                ));
+            }
+            Err(_) => return None,
+        };
+        Some(format!("replica {index} can't sign: {}", EngineProblems::signing_problem(health)?))
     })
 }
 

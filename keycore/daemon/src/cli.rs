@@ -8,6 +8,7 @@ use clap::{Parser, Subcommand};
 use crate::admin_reset::ResetAdmin;
 use crate::config::{Config, Snapshot};
 use crate::exit::StartError;
+use crate::heartbeat::SILENT_SUPERVISOR;
 use crate::store_command::StoreCommand;
 use crate::unseal::CredentialSource;
 use crate::unseal_source::UnsealSource;
@@ -159,7 +160,10 @@ fn run_check(path: &Path, credential_on_stdin: bool) -> Result<(), StartError> {
     };
     // The supervisor knows already, and must not wait.
     if !Snapshot::is_inherited() {
-        check::silent_replicas(&config).for_each(|warning| println!("warning: {warning}"));
+        check::replica_warnings(&config).for_each(|warning| println!("warning: {warning}"));
+        if supervisor::is_silent(&config) {
+            println!("warning: {SILENT_SUPERVISOR}");
+        }
     }
     for warning in check::sizing_warnings(&config) {
         println!("warning: {warning}");

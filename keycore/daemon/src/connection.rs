@@ -453,8 +453,10 @@ impl Connection {
             is_short,
             job,
         };
+        let hanging = executors.pool.refusal(now.mono);
         let is_queued = match inline {
             Some(inline) if is_short => inline.push(task),
+            _ if hanging.is_some() => false,
             _ if task.job.job.handles_credentials() => {
                 executors.pool.submit_login(task, now.mono).is_ok()
             }
@@ -464,8 +466,9 @@ impl Connection {
             self.in_flight += 1;
             return;
         }
-        let refusal =
-            Refusal::new(RefusalCode::Overloaded, "too many slow requests are waiting; try again");
+        let refusal = hanging.unwrap_or_else(|| {
+            Refusal::new(RefusalCode::Overloaded, "too many slow requests are waiting; try again")
+        });
         let answer = executors.engine.refuse(&mut self.session, now, refusal);
         self.answer(request, &answer, now.mono);
     }

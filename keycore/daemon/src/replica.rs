@@ -29,6 +29,7 @@ use crate::devices::{DeviceSet, DeviceWorkers};
 use crate::directory::{self, Lock, PidFile};
 use crate::event_loop::{self, EventLoop, Limits};
 use crate::exit::StartError;
+use crate::heartbeat::{Heartbeat, SupervisorSilence};
 use crate::link::startup::{CATCH_UP_TIMEOUT, LINK_TIMEOUT};
 use crate::link::{Replication, StoreLink, number};
 use crate::listener::{self, Listener, Listeners};
@@ -133,8 +134,18 @@ pub(crate) fn run(config: &Config, index: u16, others_serving: bool) -> Result<(
     needed.extend(config.unseal_file.clone());
     let clients = event_loop.client_certificates();
     let unseal_source = UnsealSource::new(config);
-    warnings::start(Arc::downgrade(&engine), clients, files, needed, unseal_source, mounts)
-        .map_err(StartError::system("can't start a thread"))?;
+    let supervisor = SupervisorSilence::default();
+    let heartbeat = Heartbeat { pings, supervisor: supervisor.clone() };
+    warnings::start(
+        Arc::downgrade(&engine),
+        clients,
+        files,
+        needed,
+        unseal_source,
+        mounts,
+        supervisor,
+    )
+    .map_err(StartError::system("can't start a thread"))?;
     if let Some(records) = unverified.take() {
         warnings::verify_audit_log(Arc::downgrade(&engine), records)
             .map_err(StartError::system("can't start a thread"))?;
@@ -145,7 +156,7 @@ pub(crate) fn run(config: &Config, index: u16, others_serving: bool) -> Result<(
     readiness::report(config, &engine, &devices)
         .map_err(StartError::system("can't start a thread"))?;
 
-    let served = event_loop.run(pings).map_err(StartError::system("the event queue failed"));
+    let served = event_loop.run(heartbeat).map_err(StartError::system("the event queue failed"));
     periodic_tasks.stop();
     if let Err(error) = periodic_tasks::repair_audit(&engine, clock) {
         tracing::error!("the end of the audit log could not be written: {error}");

@@ -1,4 +1,4 @@
-//! Starts the replicas, replaces those that die or stay silent, and stops them at shutdown. Holds
+//! Starts the replicas, replaces those that die or can't sign, and stops them at shutdown. Holds
 //! no key and opens no store.
 
 use std::io::{self, ErrorKind, IsTerminal};
@@ -17,17 +17,21 @@ mod liveness;
 mod process;
 mod program;
 mod reload;
+mod signing;
 mod socket_dir;
 mod store_lock;
+mod watchdog;
 
 use backoff::Backoff;
 use control::ReloadRequest;
-pub(crate) use control::request_reload;
+pub(crate) use control::{is_silent, request_reload};
 use process::ReplicaProcess;
 use program::Program;
 use reload::{RollingRestart, Step};
+use signing::SigningFailures;
 use socket_dir::SupervisorFiles;
 use store_lock::StoreLock;
+use watchdog::Watchdog;
 
 use crate::check;
 use crate::config::Snapshot;
@@ -109,6 +113,7 @@ struct Supervisor {
     /// When to ping the replicas.
     ping_at: Instant,
     store_lock: StoreLock,
+    watchdog: Watchdog,
     /// Whether the replicas were pinged for the next step of the rolling restart.
     has_pinged: bool,
     /// The process that lacked a socket at the last check.
@@ -123,6 +128,7 @@ struct Replica {
     index: u16,
     state: State,
     backoff: Backoff,
+    failures: SigningFailures,
     /// Whether the last process exited with a status that indicates a startup failure.
     cannot_start: bool,
 }
@@ -185,6 +191,7 @@ impl Supervisor {
                 index,
                 state: State::Waiting(now),
                 backoff: Backoff::default(),
+                failures: SigningFailures::default(),
                 cannot_start: false,
             })
             .collect();
@@ -207,6 +214,7 @@ impl Supervisor {
             watch_at: now,
             ping_at: now,
             store_lock: StoreLock::default(),
+            watchdog: Watchdog::default(),
             has_pinged: false,
             suspect: None,
             restore_failure: None,
@@ -217,6 +225,7 @@ impl Supervisor {
     fn run(mut self) -> Result<(), StartError> {
         let mut events = Events::with_capacity(64);
         loop {
+            self.watchdog.configure(&self.accepted.config);
             self.watch_sockets();
             self.start_due();
             match self.poll.poll(&mut events, self.timeout()) {
@@ -329,7 +338,13 @@ impl Supervisor {
                         "can't notify the service manager that an engine is ready: {error}"
                     );
                 }
+                if !self.ever_ready {
+                    self.watchdog.start();
+                }
                 self.ever_ready = true;
+                replica.failures.reset();
+                // The first ping makes the replica expect more.
+                process.ping();
                 replica.cannot_start = false;
                 self.rolling_restart.on_ready(replica.index);
                 let pid = process.pid();
@@ -500,6 +515,7 @@ impl Supervisor {
             return Ok(());
         }
         let config = &self.accepted.config;
+        let last_signer = (0..config.replicas).find(|&index| self.is_last_signer(index));
         for replica in self.replicas.iter_mut().filter(|replica| replica.is_serving()) {
             let State::Running(process) = &mut replica.state else { continue };
             let Some(address) = socket_dir::lost_address(config, replica.index) else { continue };
@@ -508,6 +524,9 @@ impl Supervisor {
             if suspect == self.suspect {
                 reload::check(&self.program, config, &self.accepted)
                     .map_err(|reason| format!("{address} needs a restart, but {reason}"))?;
+                if last_signer == Some(replica.index) {
+                    return Err(format!("{address} needs a restart, but no other engine signs"));
+                }
                 tracing::warn!(
                     replica = replica.index,
                     "the engine does not listen at {address}; restarting it"
@@ -521,12 +540,13 @@ impl Supervisor {
     }
 
     /// Stops the next replica of a rolling restart, once all replicas have answered a new ping
-    /// and none waits for a device.
+    /// and none waits for a device. Those that can't sign go first, and the last signer stays.
     fn restart_next(&mut self) {
         if self.kill_at.is_some() {
             return;
         }
-        let is_due = self.rolling_restart.has_next()
+        self.rolling_restart.sort(|index| self.replicas[usize::from(index)].condition());
+        let is_due = self.rolling_restart.peek().is_some_and(|next| !self.is_last_signer(next))
             && self.replicas.iter().all(|replica| replica.is_answering() && !replica.is_waiting());
         let mut all_serving = is_due;
         for replica in self.replicas.iter_mut().filter(|_| is_due) {

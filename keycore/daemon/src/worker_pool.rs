@@ -20,9 +20,11 @@ use keycore_wire::SpkiSha256;
 
 mod fair_queue;
 mod login_thread;
+mod progress;
 mod schedule;
 
 use login_thread::LoginThread;
+use progress::Progress;
 pub(crate) use schedule::Schedule;
 
 use crate::client_group::ClientGroup;
@@ -87,6 +89,7 @@ enum ThreadKind {
 struct Shared<J, R> {
     queue: Mutex<Queue<J>>,
     work: Condvar,
+    progress: Mutex<Progress>,
     results: Mutex<Results<R>>,
 }
 
@@ -138,6 +141,7 @@ impl<J: Send + 'static, R: Send + 'static> WorkerPool<J, R> {
                     closed: false,
                 }),
                 work: Condvar::new(),
+                progress: Mutex::default(),
                 results: Mutex::new(Results { completed: Vec::new(), announced: false }),
             }),
         };
@@ -159,6 +163,7 @@ impl<J: Send + 'static, R: Send + 'static> WorkerPool<J, R> {
                 // the event loop.
                 if kind == ThreadKind::Worker {
                     priority::lower();
+                    Progress::add_current_thread(&shared.progress);
                 }
                 ready.wait();
                 shared.work(&*run, &*notify);

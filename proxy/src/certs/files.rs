@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use keycore_files::{FileStamp, MAX_CERTIFICATE_FILE};
-use keycore_wire::SpkiSha256;
+use keycore_wire::{KeyAlgorithm, SpkiSha256};
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
@@ -15,6 +15,7 @@ use crate::certs::health::{Defects, Dependency, KeyState, KnownKeys, Problem, Va
 use crate::certs::retained::RetainedChain;
 use crate::config::HostPattern;
 use crate::file_loader::FileLoader;
+use crate::signing::engine_keys::algorithm;
 use crate::signing::keys::{KeyError, KeySource};
 use crate::signing::{BudgetedKey, ProofError, Side};
 
@@ -37,6 +38,7 @@ pub(crate) struct LoadedCertificate {
     pub(crate) names: Box<[Box<str>]>,
     /// The identifier of its key in the engines.
     pub(crate) key: SpkiSha256,
+    pub(crate) algorithm: Option<KeyAlgorithm>,
     /// The state of the file when it was read; `None` if that was unknown.
     stamp: Option<FileStamp>,
 }
@@ -321,6 +323,7 @@ impl LoadedCertificate {
             defects: chain.defects.clone(),
             names: chain.names().into(),
             key: chain.spki_sha256(),
+            algorithm: algorithm::from_spki(chain.spki()).ok(),
             stamp,
         })
     }

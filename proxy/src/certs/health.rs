@@ -10,6 +10,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use keycore_wire::KeyAlgorithm;
 use time::{Duration, OffsetDateTime};
 
 use crate::certs::chain::{abbreviate_names, names_cover};
@@ -39,6 +40,8 @@ pub(crate) enum Problem {
     NoIntermediates(Arc<str>),
     /// The chain has a signature that only old clients accept.
     WeakSignature(Arc<str>),
+    /// The site has a key of this type, and none that all browsers support.
+    KeyType(KeyAlgorithm),
     /// The certificate for one of a directory's names is unusable. The text begins with that name.
     Lookup(Arc<str>),
     /// `client-crl` has no list for `client-ca`. Pinned clients need none.
@@ -124,6 +127,7 @@ impl Problem {
             Self::Stale { .. }
             | Self::NoIntermediates(_)
             | Self::WeakSignature(_)
+            | Self::KeyType(_)
             | Self::Lookup(_)
             | Self::NoRevocationList
             | Self::KeyExpires(_)
@@ -154,6 +158,7 @@ impl Problem {
             Self::NotYetValid(_) => Kind::NotYetValid,
             Self::NameMismatch(..) => Kind::OtherName,
             Self::Pending(_) | Self::Absent(_) | Self::EmptyDirectory(_) => Kind::NoCertificate,
+            Self::KeyType(_) => Kind::KeyType,
             Self::NotStapled(_) => Kind::NotStapled,
             Self::Stale { .. } => Kind::Stale,
             Self::File(file) if file.effect == Effect::Substituted => Kind::StaleFile,
@@ -205,6 +210,9 @@ impl fmt::Display for Problem {
                 "client-crl has no list from a CA in client-ca, so their clients are refused: add \
                  the list of each CA in a client's chain",
             ),
+            Self::KeyType(algorithm) => {
+                write!(f, "browsers such as Chromium don't support the key type {algorithm}")
+            }
             Self::Expired(time) => write!(f, "the certificate expired on {}", time.date()),
             Self::NotYetValid(from) => {
                 write!(f, "the certificate is not valid before {}", format_time(*from))
@@ -288,6 +296,20 @@ pub(crate) fn uncovered_hosts(names: &[Box<str>], hosts: &[HostPattern]) -> Vec<
     missing
         .map(|host| Problem::NameMismatch(host.clone(), abbreviate_names(names).into()))
         .collect()
+}
+
+/// Returns a problem if browsers support none of a site's keys. A site with only ML-DSA keys is
+/// not meant for them.
+pub(crate) fn key_type_problem(keys: impl Iterator<Item = KeyAlgorithm>) -> Option<Problem> {
+    let mut problem = None;
+    for key in keys {
+        match key {
+            KeyAlgorithm::Ed25519 | KeyAlgorithm::P521 => problem = Some(Problem::KeyType(key)),
+            KeyAlgorithm::MlDsa44 | KeyAlgorithm::MlDsa65 | KeyAlgorithm::MlDsa87 => {}
+            _ => return None,
+        }
+    }
+    problem
 }
 
 #[cfg(test)]

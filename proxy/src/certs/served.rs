@@ -7,7 +7,7 @@ use std::sync::Arc;
 use time::OffsetDateTime;
 
 use crate::certs::files::{CertificateError, LoadedCertificate};
-use crate::certs::health::{KeyState, KnownKeys, Problem, uncovered_site_hosts};
+use crate::certs::health::{KeyState, KnownKeys, Problem, key_type_problem, uncovered_site_hosts};
 use crate::certs::interim::InterimCertificate;
 use crate::certs::retained::RetainedChain;
 use crate::certs::selection::Certificates;
@@ -18,6 +18,8 @@ use crate::signing::Side;
 /// A site's certificates from files, or the client certificate for an upstream.
 pub(crate) struct SiteCertificates {
     pub(crate) side: Side,
+    /// Whether the clients may be browsers.
+    pub(crate) is_for_https: bool,
     pub(crate) served: Vec<ServedCertificate>,
     /// The certificates of the hosts that `served` does not serve.
     pub(crate) interim: Vec<InterimCertificate>,
@@ -65,7 +67,14 @@ const UNTESTED_KEY_IMPACT: Impact = (1, 0);
 impl SiteCertificates {
     pub(crate) fn new(side: Side) -> Self {
         let interim = Vec::new();
-        Self { side, served: Vec::new(), interim, pending: None, file_problems: Vec::new() }
+        Self {
+            side,
+            is_for_https: false,
+            served: Vec::new(),
+            interim,
+            pending: None,
+            file_problems: Vec::new(),
+        }
     }
 
     /// Whether a host is served with an interim certificate.
@@ -101,7 +110,9 @@ impl SiteCertificates {
             .interim
             .iter()
             .flat_map(move |it| it.certificate.all_problems(self.side, keys, now));
-        own.chain(interim).chain(self.pending.clone()).chain(files)
+        let algorithms = self.served.iter().filter_map(|it| it.certificate.algorithm);
+        let key_type = key_type_problem(algorithms).filter(|_| self.is_for_https);
+        own.chain(interim).chain(self.pending.clone()).chain(files).chain(key_type)
     }
 
     /// Passes the health of each certificate to the site's `selection`, so that clients get one

@@ -21,13 +21,14 @@ use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 
 use crate::certs::chain::{Chain, parse};
-use crate::certs::health::{KeyState, Problem, uncovered_site_hosts};
+use crate::certs::health::{KeyState, Problem, key_type_problem, uncovered_site_hosts};
 use crate::certs::ocsp;
 use crate::config::{Config, HostPattern, SiteSettings, UpstreamSettings};
 use crate::file_loader::FileLoader;
 use crate::observe::traces::Exporter;
 use crate::signing::Side;
 use crate::signing::engine_keys::EngineKeys;
+use crate::signing::engine_keys::algorithm::from_spki;
 use crate::signing::keys::{KeyFate, KeySource};
 use crate::sites::policy::TlsPolicy;
 use crate::{acme, file_io, files, spool};
@@ -91,6 +92,8 @@ pub(crate) fn check_with_notes(
         let warnings = files::root_warnings(config, &files::ExposedFiles::new(config));
         return (Report { sites, warnings }, Vec::new());
     }
+    let engines = Some(keys).filter(|_| config.needs_engines());
+    let of_engines = engines.map(EngineKeys::query_findings).unwrap_or_default().into_iter();
     let certificates = config.sites.iter().flat_map(|site| {
         let files = config.certificate_files(site).into_iter();
         files.map(move |path| (site, path))
@@ -111,7 +114,6 @@ pub(crate) fn check_with_notes(
         hosts: format!("{} (plain HTTP)", hosts(site)),
         ..SiteReport::default()
     });
-    let engines = Some(keys).filter(|_| config.needs_engines());
     let devices = devices::reports(&engines.map(EngineKeys::query_devices).unwrap_or_default());
     let traces = Exporter::check(&config.traces).err().map(|error| SiteReport {
         hosts: "[traces]".to_owned(),
@@ -138,7 +140,6 @@ pub(crate) fn check_with_notes(
     let account = acme::inspect(config, keys);
     sites.extend(error_report("CAA", account.errors));
     let no_sites = config.serves_nothing().then(|| NO_SITES.to_owned());
-    let of_engines = engines.into_iter().flat_map(EngineKeys::query_findings);
     let roots = files::RequiredRoots::new(config);
     let findings = of_engines.chain(roots.problems().map(|(site, it)| it.finding(site)));
     let mut seen = HashSet::new();
@@ -284,6 +285,13 @@ fn check_certificate(
         uncovered_site_hosts(chain.names(), site).iter().for_each(|problem| report.add(problem));
     }
     ocsp::inspect(site, &chain, now).iter().for_each(|problem| report.add(problem));
+    let files = config.certificate_files(site);
+    if files.first().is_some_and(|first| first == path) && site.stream.is_none() {
+        let others =
+            files[1..].iter().filter_map(|file| from_spki(Chain::load(file).ok()?.spki()).ok());
+        let algorithms = from_spki(chain.spki()).into_iter().chain(others);
+        key_type_problem(algorithms).iter().for_each(|problem| report.add(problem));
+    }
     report.warnings.extend(ml_dsa_warning(config, site, &chain, path).map(str::to_owned));
     check_chain(Side::Server, &chain, path, site.name(), keys, now, &mut report);
     report

@@ -89,6 +89,8 @@ pub(crate) enum Error {
     NoTerminal,
     #[error("not confirmed; nothing was done")]
     NotConfirmed,
+    #[error("there is no failover, so nothing was done: {0}")]
+    NoFailover(String),
     #[error(transparent)]
     Target(#[from] TargetError),
     #[error(transparent)]
@@ -117,6 +119,7 @@ impl Error {
                 | Self::Drill(_)
                 | Self::Runtime(_)
                 | Self::NotConfirmed
+                | Self::NoFailover(_)
         )
     }
 }
@@ -159,6 +162,7 @@ pub(crate) fn run(options: &DrillArgs, config: &Config, round: u32) -> Result<Dr
             });
         }
         let after_baseline = SignatureCounts::fetch(admin);
+        engine.check_failover(config)?;
         let mut outcome = options.run(&drill, Some(&before), |_| ()).await?;
         let Some(round) = outcome.rounds.pop() else { return Err(DrillError::Interrupted.into()) };
         let after_drill = SignatureCounts::fetch(admin);
@@ -274,9 +278,6 @@ fn confirm(
         "It serves the proxy at {address}; the drill adds {} handshakes per second.",
         options.load.rate.unwrap_or_default()
     );
-    if engine.total <= 1 {
-        let _ = writeln!(out, "It is the only engine: full handshakes will FAIL while it is down.");
-    }
     let _ = write!(out, "Type yes to continue: ");
     let _ = out.flush();
     let mut answer = String::new();
@@ -304,7 +305,7 @@ mod tests {
     fn engines_are_selected_by_index_and_remote_ones_rejected() {
         let config = config("engines = [\"/run/a.sock\", \"tcp://hsm.example\"]");
         let first = ChosenEngine::find(0, &config.hsm).unwrap();
-        assert_eq!((first.name.as_str(), first.total), ("/run/a.sock", 2));
+        assert_eq!(first.name, "/run/a.sock");
         let remote = ChosenEngine::find(1, &config.hsm).err().unwrap();
         assert!(matches!(remote, Error::RemoteEngine(1, _)), "{remote}");
         let none = ChosenEngine::find(2, &config.hsm).err().unwrap().to_string();

@@ -155,6 +155,7 @@ impl<'a> CertificateLoader<'a> {
         let old =
             self.previous.and_then(|previous| previous.site_certificates.get(settings.name()));
         let mut site = SiteCertificates::new(Side::Server);
+        site.is_for_https = settings.stream.is_none();
         if files.is_empty() && !settings.cert.is_ordered_in_cluster() {
             site.pending = Some(Problem::Pending("the controller has provided none".into()));
         }

@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use keycore_client::{Endpoint, Error, Identity, LoginFailure};
 use keycore_wire::{
-    DeviceStatus, EngineReport, KeyAlgorithm, KeyLabel, ListDevices, MAX_SITE, MonitoringReport,
-    SpkiSha256, StoreHealth, StoreStatus, TlsSign,
+    DeviceStatus, EngineHealth, EngineReport, KeyAlgorithm, KeyLabel, ListDevices, MAX_SITE,
+    MonitoringReport, SpkiSha256, StoreHealth, StoreStatus, TlsSign,
 };
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::{Signer, SigningKey};
@@ -59,25 +59,22 @@ impl EngineKeys {
             .collect()
     }
 
-    /// Asks each engine for its warnings and the state of its store. Blocks.
+    /// Asks each engine whether it can sign, and returns the finding of each that can't. Blocks.
+    pub(crate) fn query_health(&self) -> impl Iterator<Item = (String, Option<Finding>)> {
+        self.engines.call_each(&EngineHealth, false).map(|(engine, reply)| {
+            let finding = findings::from_health(&engine, reply);
+            (engine, finding)
+        })
+    }
+
+    /// Asks each engine for its problems, its warnings and the state of its store. Later test
+    /// signatures prefer the engines that can sign. Blocks.
     pub(crate) fn query_findings(&self) -> Vec<Finding> {
-        let mut found = Vec::new();
-        for (engine, reply) in self.engines.call_each(&EngineReport, false) {
+        let mut found: Vec<_> = self.query_health().filter_map(|(_, finding)| finding).collect();
+        self.engines.try_last(found.iter().map(|finding| finding.subject.clone()).collect());
+        for (engine, report) in self.engines.query_each(&EngineReport) {
             let warning = |text| Finding::warning(Kind::EngineWarning, &engine, text);
-            match reply {
-                Ok(report) => found.extend(report.warnings.into_iter().map(warning)),
-                // An engine of an earlier release has no report.
-                Err(Error::Refused(_)) => {}
-                Err(error) => {
-                    let reason = match &error {
-                        Error::NoEngine { engines } => engines.first(),
-                        _ => None,
-                    };
-                    let reason = reason.map_or_else(|| error.to_string(), |it| it.reason.clone());
-                    let cause = format!("the engine does not answer ({reason})");
-                    found.push(Finding::warning(Kind::EngineDown, &engine, cause));
-                }
-            }
+            found.extend(report.warnings.into_iter().map(warning));
         }
         let stores = self.engines.query_each(&StoreHealth);
         found.extend(stores.iter().filter_map(|(engine, it)| findings::from_store(engine, it)));

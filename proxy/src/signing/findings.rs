@@ -1,8 +1,25 @@
 //! Findings about what the engines report.
 
-use keycore_wire::{DeviceStatus, StoreStatus};
+use keycore_client::Error;
+use keycore_wire::{DeviceStatus, EngineProblems, StoreStatus};
 
 use crate::finding::{Finding, Kind};
+
+/// Returns a finding if the engine can't sign, given its reply to `EngineHealth`.
+pub(crate) fn from_health(engine: &str, reply: Result<EngineProblems, Error>) -> Option<Finding> {
+    let refuses = |reply| {
+        EngineProblems::signing_problem(reply).map(|it| format!("the engine can't sign: {it}"))
+    };
+    let cause = match reply {
+        Ok(problems) => refuses(Ok(problems))?,
+        Err(Error::Refused(refusal)) => refuses(Err(refusal))?,
+        Err(Error::NoEngine { engines }) if !engines.is_empty() => {
+            format!("the engine does not answer ({})", engines[0].reason)
+        }
+        Err(error) => format!("the engine does not answer ({error})"),
+    };
+    Some(Finding::warning(Kind::EngineDown, engine, cause))
+}
 
 /// Returns a finding if the engine can't use its shared store.
 pub(crate) fn from_store(engine: &str, status: &StoreStatus) -> Option<Finding> {

@@ -16,6 +16,7 @@ use rustix::fs::Access;
 use super::store_files::StoreFiles;
 use crate::client_certificates::ClientCertificates;
 use crate::exit;
+use crate::heartbeat::SupervisorSilence;
 use crate::unseal_source::UnsealSource;
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -32,6 +33,7 @@ pub(super) fn start(
     needed: Vec<PathBuf>,
     unseal_source: Option<UnsealSource>,
     mut mounts: Option<BindMounts>,
+    supervisor: SupervisorSilence,
 ) -> io::Result<()> {
     let weak = Weak::clone(&engine);
     // A file system can hang, so this thread is separate, and doesn't hold the engine meanwhile.
@@ -64,6 +66,7 @@ pub(super) fn start(
             engine.set_warning("client certificates", warning);
             engine.set_warning("log", keycore_service::log::warning().map(str::to_owned));
             engine.set_warning("mounts", mounts.as_mut().and_then(BindMounts::warning));
+            engine.set_warning("supervisor", supervisor.poll().map(str::to_owned));
             let current = engine.warnings();
             log_changes(&logged, &current);
             logged = current;

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal};
 
-use crate::check;
 use crate::config::Config;
 use crate::directory::{self, Lock};
 use crate::exit::StartError;
+use crate::{check, probe};
 
 const REQUEST: &[u8; 7] = b"reload\n";
 const DONE: &str = "done\n";
@@ -76,6 +76,12 @@ pub(crate) fn request_reload(config: &Config) -> Result<&'static str, StartError
         Err(error) => return Err(StartError::io("use", &path)(error)),
     };
     Err(StartError::CommandFailed(failure))
+}
+
+/// Whether a supervisor listens, but does not close a connection that has no request.
+pub(crate) fn is_silent(config: &Config) -> bool {
+    let closed = probe::exchange(&config.control_path(), &[]);
+    closed.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
 }
 
 /// Reloads a supervisor of an earlier release, which has no control socket. It keeps running after

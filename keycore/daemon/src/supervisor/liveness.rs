@@ -2,7 +2,7 @@
 //! others can't check a password or make a change.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -54,6 +54,7 @@ impl Supervisor {
             // Checking one replica blocks, and another may answer meanwhile.
             self.poll_ready();
             self.poll_liveness(index, stuck);
+            self.poll_signing(index);
         }
         self.ping_at = Instant::now() + PING_INTERVAL;
     }
@@ -108,7 +109,7 @@ impl Supervisor {
     }
 
     /// Checks that a new replica would serve without anybody's help. The error is why not.
-    fn check_replacement(&self, process: &ReplicaProcess) -> Result<(), String> {
+    pub(super) fn check_replacement(&self, process: &ReplicaProcess) -> Result<(), String> {
         let config = &self.accepted.config;
         // Nothing proves that a device would unseal, so that risk is only for a replica that hangs.
         if config.device_unseals && process.is_stopped() {
@@ -124,8 +125,14 @@ impl Supervisor {
         if config.device_unseals && !others.any(|other| has_devices(other.index)) {
             return Err("no other engine confirms that the device could unseal it".to_owned());
         }
-        // Only the wait matters: the check above reports an unusable directory.
-        let _unsupported = wait_for_disk(&config.state_dir);
+        for directory in [&config.state_dir, &config.audit_path()] {
+            // The check above reports other errors, and a file system may not support the test.
+            if let Err(error) = wait_for_disk(directory)
+                && matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+            {
+                return Err(format!("{}: {error}", directory.display()));
+            }
+        }
         Ok(())
     }
 }

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use super::liveness::Silence;
 use super::program::Program;
 use crate::config::Snapshot;
-use crate::heartbeat::{PING, PONG};
+use crate::heartbeat::{Condition, PING};
 
 /// How long to wait for a killed replica. A debugger or a stalled disk can keep it from exiting.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,6 +33,8 @@ pub(super) struct ReplicaProcess {
     is_waiting: bool,
     heartbeat: Heartbeat,
     pub(super) silence: Silence,
+    /// The last answer to a ping.
+    pub(super) condition: Condition,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,6 +78,7 @@ impl ReplicaProcess {
             is_waiting: false,
             heartbeat: Heartbeat::Unsupported,
             silence: Silence::default(),
+            condition: Condition::Signs,
         };
         if let Some(stdout) = stdout {
             let mut ready_pipe = Receiver::from(stdout);
@@ -95,10 +98,12 @@ impl ReplicaProcess {
         let mut buffer = [0; 64];
         let count = self.ready_pipe.as_mut()?.read(&mut buffer).ok().filter(|&count| count > 0)?;
         let output = &buffer[..count];
-        if output.contains(&PONG) {
+        if let Some(condition) = output.iter().rev().find_map(|&byte| Condition::from_byte(byte)) {
+            self.condition = condition;
             self.heartbeat = Heartbeat::Answered;
         }
-        if let Some(lines) = output.rsplit(|&byte| byte == PONG).find(|lines| !lines.is_empty()) {
+        let mut parts = output.rsplit(|&byte| Condition::from_byte(byte).is_some());
+        if let Some(lines) = parts.find(|lines| !lines.is_empty()) {
             self.is_waiting = lines.ends_with(b"waiting\n");
         }
         let is_starting = self.ready.is_none();

@@ -1,6 +1,7 @@
 //! Rolling restarts: replicas restart with a new configuration one at a time, so that clients can
 //! always reach the others. If a replica fails to come back, the rest keep running unchanged.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
@@ -8,6 +9,7 @@ use std::time::{Duration, Instant};
 use super::program::Program;
 use crate::config::{Config, Snapshot, Unseal};
 use crate::exit::StartError;
+use crate::heartbeat::Condition;
 
 /// Reads the configuration file again, and returns it if the replicas can be restarted with it as
 /// `program`. The error is the reason why not.
@@ -99,9 +101,18 @@ impl RollingRestart {
         self.waiting = (0..replicas).filter(was_restarted).collect();
     }
 
-    /// Whether another replica is to be stopped as soon as all are serving.
-    pub(super) fn has_next(&self) -> bool {
-        !self.waiting.is_empty() && self.current.is_none()
+    /// Moves the replicas in the worst condition to the front.
+    pub(super) fn sort(&mut self, condition: impl Fn(u16) -> Condition) {
+        self.waiting.make_contiguous().sort_by_key(|&index| (Reverse(condition(index)), index));
+    }
+
+    /// Returns the replica that is to be stopped as soon as all are serving.
+    pub(super) fn peek(&self) -> Option<u16> {
+        self.waiting.front().copied().filter(|_| !self.is_restarting())
+    }
+
+    pub(super) fn is_restarting(&self) -> bool {
+        self.current.is_some()
     }
 
     pub(super) fn is_finished(&self) -> bool {

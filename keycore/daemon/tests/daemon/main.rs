@@ -20,4 +20,5 @@ mod service;
 mod shared_store;
 mod supervision;
 mod timed_signatures;
+mod unable_to_sign;
 mod vectors;

@@ -8,19 +8,19 @@ use crate::options::Now;
 use crate::policy::Permission;
 use crate::state::Engine;
 
+impl Engine {
+    /// Returns why this engine can't sign. Never waits for a disk, so the event loop may call it.
+    pub fn signing_problem(&self, now: Now) -> Option<Refusal> {
+        let troubles = refusals(self, self.audit.last_known_problem(), now).collect();
+        EngineProblems::signing_problem(Ok(EngineProblems { troubles }))
+    }
+}
+
 /// Returns each problem as the refusal that it causes. A wrong clock is included, although it only
 /// affects deletions.
 pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> EngineProblems {
-    let is_sealed = engine.sealing_keys.get().is_none() && engine.unsealing.is_sealed();
-    let denials = [
-        engine.failed_self_test().map(Denial::self_test_failed),
-        engine.left_behind().map(Denial::left_behind),
-        is_sealed.then(Denial::sealed),
-        engine.audit.problem(),
-        engine.contact_problem(now),
-        engine.clock.problem(),
-    ];
-    let denials = denials.into_iter().flatten().map(|denial| denial.refusal);
+    let clock = engine.clock.problem().map(|denial| denial.refusal);
+    let denials = refusals(engine, engine.audit.problem(), now).chain(clock);
     // The link measures a shared store even if no change is attempted.
     let store = engine.store_status(now);
     let measured = store.problem.filter(|_| store.is_in_contact).map(|reason| {
@@ -41,4 +41,16 @@ pub(crate) fn report(engine: &Engine, _permission: &Permission) -> MonitoringRep
         report.last_backup = state.made_at;
     }
     report
+}
+
+fn refusals(engine: &Engine, audit: Option<Denial>, now: Now) -> impl Iterator<Item = Refusal> {
+    let is_sealed = engine.sealing_keys.get().is_none() && engine.unsealing.is_sealed();
+    let denials = [
+        engine.failed_self_test().map(Denial::self_test_failed),
+        engine.left_behind().map(Denial::left_behind),
+        is_sealed.then(Denial::sealed),
+        audit,
+        engine.contact_problem(now),
+    ];
+    denials.into_iter().flatten().map(|denial| denial.refusal)
 }

@@ -337,14 +337,18 @@ impl<'a> PrivateKeyInfo<'a> {
 /// Loads an RSAPrivateKey (RFC 8017, appendix A.1.2). The NULL that must follow the algorithm's OID
 /// may be missing: some programs leave it out.
 fn rsa_pair(key: &[u8]) -> Result<RsaKeyPair, Denial> {
-    let modulus = || {
+    let read = || {
         let mut outer = Reader::new(key);
         let mut fields = Reader::new(outer.take(SEQUENCE)?);
         outer.end()?;
-        fields.take(INTEGER)?;
-        fields.take(INTEGER)
+        Ok((fields.take(INTEGER)?, fields.take(INTEGER)?))
     };
-    rsa_size(modulus().map_err(|NotDer| invalid("it does not contain a valid RSA key"))?, invalid)?;
+    let (version, modulus) =
+        read().map_err(|NotDer| invalid("it does not contain a valid RSA key"))?;
+    if version == [1] {
+        return Err(invalid("multi-prime RSA keys are not supported; use a key with two primes"));
+    }
+    rsa_size(modulus, invalid)?;
     RsaKeyPair::from_der(key)
         .map_err(|error| invalid(&format!("its components do not form a valid RSA key ({error})")))
 }

@@ -36,6 +36,8 @@ pub(crate) struct AuditWriter {
     space_warnings: Mutex<Vec<SpaceWarning>>,
     /// The last damage that [`AuditWriter::repair`] found. It is reported until the next start.
     damage: Mutex<Option<Damage>>,
+    /// The log's failure when [`AuditWriter::last_known_problem`] last got its lock.
+    last_failure: Mutex<Option<AuditError>>,
 }
 
 impl AuditWriter {
@@ -48,6 +50,7 @@ impl AuditWriter {
             closed: OnceLock::new(),
             space_warnings: Mutex::default(),
             damage: Mutex::default(),
+            last_failure: Mutex::default(),
         }
     }
 
@@ -71,6 +74,15 @@ impl AuditWriter {
             Err(closed) => Some(closed),
             Ok(()) => locked(&self.log).failure().map(|error| unwritable(&error)),
         }
+    }
+
+    /// Like [`AuditWriter::problem`], but repeats its last result while the log is being written.
+    pub(crate) fn last_known_problem(&self) -> Option<Denial> {
+        let mut failure = locked(&self.last_failure);
+        if let Ok(log) = self.log.try_lock() {
+            *failure = log.failure();
+        }
+        self.check_open().err().or_else(|| failure.as_ref().map(unwritable))
     }
 
     /// Appends an entry, without waiting for a sync that is in progress.

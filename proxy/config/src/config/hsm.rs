@@ -67,7 +67,7 @@ impl Default for HsmSettings {
             tls_name: None,
             zone: None,
             members_file: None,
-            restart_wait: Duration::from_millis(500),
+            restart_wait: Duration::from_secs(3),
         }
     }
 }

@@ -161,7 +161,7 @@ fn log_message(problem: &Problem) -> &'static str {
         }
         Problem::NameMismatch(..) => "clients reject the certificate for one of the site's hosts",
         Problem::NoRevocationList => "a revocation list is missing",
-        Problem::NoIntermediates(_) | Problem::WeakSignature(_) => {
+        Problem::NoIntermediates(_) | Problem::WeakSignature(_) | Problem::KeyType(_) => {
             "clients may reject the certificate"
         }
         problem if problem.is_error() => "the certificate is unusable: handshakes fail",

@@ -71,3 +71,21 @@ fn default_site_may_have_an_ip_only_certificate() {
         assert_eq!(uncovered_site_hosts(&[name.into()], &config.sites[0]).len(), missing, "{name}");
     }
 }
+
+#[test]
+fn a_site_needs_one_key_that_browsers_support() {
+    use keycore_wire::KeyAlgorithm::{Ed25519, MlDsa65, P256, P521, Rsa2048};
+
+    for (keys, unsupported) in [
+        (&[Ed25519][..], Some(Ed25519)),
+        (&[P521, MlDsa65], Some(P521)),
+        (&[Ed25519, P256], None),
+        (&[Rsa2048, P521], None),
+        (&[MlDsa65], None),
+    ] {
+        assert_eq!(
+            super::key_type_problem(keys.iter().copied()),
+            unsupported.map(Problem::KeyType)
+        );
+    }
+}

@@ -7,11 +7,12 @@ use time::OffsetDateTime;
 use super::{SiteReport, check_chain, hosts};
 use crate::certs::chain::Chain;
 use crate::certs::directory::{empty_directory, host_from_file_name};
-use crate::certs::health::uncovered_hosts;
+use crate::certs::health::{key_type_problem, uncovered_hosts};
 use crate::config::{Config, HostPattern, SiteSettings};
 use crate::file_loader::FileLoader;
 use crate::signing::Side;
 use crate::signing::engine_keys::EngineKeys;
+use crate::signing::engine_keys::algorithm::from_spki;
 use crate::sites::policy::TlsPolicy;
 
 /// Maximum number of files to check.
@@ -49,7 +50,7 @@ pub(super) fn check(
         let name = entry.file_name();
         let Some(name) = name.to_str().filter(|name| name.ends_with(".pem")) else { continue };
         match host_from_file_name(name) {
-            Some(host) => reports.push(check_file(config, &entry.path(), &host, keys, now)),
+            Some(host) => reports.push(check_file(config, site, &entry.path(), &host, keys, now)),
             None => directory_report.warnings.push(format!(
                 "{name} is never served: the file must be named after a lower-case host, or \
                  _.DOMAIN for a wildcard"
@@ -70,6 +71,7 @@ pub(super) fn check(
 
 fn check_file(
     config: &Config,
+    site: &SiteSettings,
     path: &Path,
     host: &HostPattern,
     keys: &EngineKeys,
@@ -84,6 +86,8 @@ fn check_file(
         Ok(chain) => {
             let hosts = std::slice::from_ref(host);
             uncovered_hosts(chain.names(), hosts).iter().for_each(|problem| report.add(problem));
+            let key_type = key_type_problem(from_spki(chain.spki()).into_iter());
+            key_type.iter().filter(|_| site.stream.is_none()).for_each(|it| report.add(it));
             check_chain(Side::Server, &chain, path, host.as_str(), keys, now, &mut report);
         }
         Err(error) => report.errors.push(error.to_string()),

@@ -16,16 +16,19 @@ struct StatusReport {
 }
 
 #[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
 struct Engine {
     name: String,
-    answers: u64,
+    up: bool,
+    /// Unlike `answers`, this excludes refusals and late duplicates.
+    timed_answers: u64,
 }
 
 impl SignatureCounts {
     /// Fetches the counts from the admin listener, if there is one.
     pub(super) fn fetch(admin: Option<SocketAddr>) -> Self {
         Self(admin.and_then(report).map(|report| {
-            report.engines.into_iter().map(|engine| (engine.name, engine.answers)).collect()
+            report.engines.into_iter().map(|engine| (engine.name, engine.timed_answers)).collect()
         }))
     }
 
@@ -40,6 +43,11 @@ impl SignatureCounts {
         };
         Some(now.iter().map(delta).collect())
     }
+}
+
+/// Returns the engines that the proxy can use now. `None` if the status report is unavailable.
+pub(super) fn engines_in_use(admin: Option<SocketAddr>) -> Option<Vec<String>> {
+    Some(report(admin?)?.engines.into_iter().filter(|it| it.up).map(|it| it.name).collect())
 }
 
 fn report(admin: SocketAddr) -> Option<StatusReport> {

@@ -68,6 +68,8 @@ pub(super) struct Engines {
     blocking_pool: BlockingPool,
     /// The client that checks keys, connected on first use.
     blocking: Mutex<Option<BlockingClient>>,
+    /// The names of the engines that a new blocking client tries last.
+    tried_last: Mutex<Vec<String>>,
     log_throttle: Throttle,
     refusals: AtomicU64,
     /// Each engine's last report on its store.
@@ -122,6 +124,7 @@ impl Engines {
             restart_wait: None,
             blocking_pool: BlockingPool::default(),
             blocking: Mutex::new(None),
+            tried_last: Mutex::default(),
             log_throttle: Throttle::new(),
             refusals: AtomicU64::new(0),
             stores: Mutex::default(),
@@ -412,6 +415,11 @@ impl Engines {
         self.refusals.fetch_add(1, Relaxed);
     }
 
+    /// Makes new blocking clients try these engines last.
+    pub(super) fn try_last(&self, engines: Vec<String>) {
+        *self.tried_last.lock().unwrap_or_else(PoisonError::into_inner) = engines;
+    }
+
     /// Returns a client for blocking calls, each of which may take `timeout` at most. That is
     /// `previous`, unless engines have been discovered since it connected.
     pub(super) fn reuse_or_connect(
@@ -420,7 +428,7 @@ impl Engines {
         timeout: Duration,
     ) -> Result<BlockingClient, Error> {
         let engines = self.with_members(&self.location.endpoints());
-        let endpoints: Vec<_> = engines.into_iter().map(|engine| engine.endpoint).collect();
+        let mut endpoints: Vec<_> = engines.into_iter().map(|engine| engine.endpoint).collect();
         if let Some(previous) = previous
             && endpoints.iter().all(|endpoint| previous.endpoints.contains(endpoint))
         {
@@ -429,6 +437,8 @@ impl Engines {
         if endpoints.is_empty() {
             return Err(Error::NoEngine { engines: self.location.missing().into_iter().collect() });
         }
+        let last = self.tried_last.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        endpoints.sort_by_cached_key(|endpoint| last.contains(&endpoint.to_string()));
         let mut client = Client::connect(&endpoints, timeout)?;
         client.login(&self.identity)?;
         Ok(BlockingClient { client, endpoints })

@@ -26,6 +26,17 @@ fn check_and_reload_report_the_truth_under_systemd() {
     assert_eq!(machine.run("systemctl reload hsm-engine").code, Some(0), "{}", machine.log());
     assert_eq!(machine.run("hsm cluster info").success().matches(" new ").count(), 2);
 
+    // The supervisor enables the watchdog itself. A shorter timeout saves a minute.
+    let property =
+        |name| machine.run(&format!("systemctl show --value -p {name} hsm-engine")).success();
+    assert_eq!(property("WatchdogUSec"), "1min\n");
+    let unit = "/etc/systemd/system/hsm-engine.service";
+    machine.run(&format!("sed -i '/^Type=/a WatchdogSec=6s' {unit}")).success();
+    machine.run("systemctl daemon-reload && systemctl restart hsm-engine").success();
+    machine.run("systemctl kill --kill-who=main -s STOP hsm-engine").success();
+    wait::eventually("systemd restarts the frozen supervisor", || property("NRestarts") != "0\n");
+    machine.await_engines();
+
     // systemd has copied the secret, so only the next start would miss it.
     const MISSING: &str = "/etc/hsm-engine/unseal is missing";
     machine.run("mv /etc/hsm-engine/unseal /root/").success();

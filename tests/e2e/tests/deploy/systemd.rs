@@ -26,6 +26,17 @@ fn engines_may_lower_the_priority_of_their_threads() {
 }
 
 #[test]
+fn handshakes_wait_for_a_restart_of_the_engines_by_default() {
+    let seconds_after = |file, key: &str| -> u32 {
+        let text = std::fs::read_to_string(path_of(file)).unwrap();
+        let value = text.split_once(key).unwrap().1.trim_start_matches(|c: char| !c.is_numeric());
+        value.split_once('s').unwrap().0.parse().unwrap()
+    };
+    let wait = seconds_after("../hsm-proxy.schema.json", "\"restart-wait\": {");
+    assert!(wait >= seconds_after("hsm-engine.service", "RestartSec=") + 2);
+}
+
+#[test]
 #[ignore = "needs systemd"]
 fn each_units_exposure_score_is_low() {
     let systemd_analyze = tool::require("systemd-analyze");

@@ -128,6 +128,7 @@ impl Operator<'_> {
             ("expired", "expired", "expired on"),
             ("expires-soon", "expires-soon", "certificate expires on"),
             ("key-ends", "key-ends", "was rotated"),
+            ("key-type", "key-type", "support the key type"),
             ("no-key", "no-key", "have no key"),
             ("not-yet-valid", "not-yet-valid", "not valid before"),
             ("other-name", "other-name", "is not for"),
@@ -457,6 +458,8 @@ fn every_kind_of_finding_is_reported_everywhere_until_its_repair() {
     for line in [
         "key generate-asymmetric-pair ec --curve p256 --label rotated --usage tls-server",
         "cert csr --key rotated --dns a.hsm.test --out rotated.csr",
+        "key generate-asymmetric-pair ec --curve p521 --label p521 --usage tls-server",
+        "cert csr --key p521 --dns a.hsm.test --out p521.csr",
         "key rotate rotated --grace 12h",
     ] {
         machine.hsm_as("web", line).success();

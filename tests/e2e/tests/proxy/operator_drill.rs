@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use hsm_e2e::{Program, Stack, binary, front, run, wait};
-use rustix::process::Signal;
+use hsm_e2e::{Program, Stack, StackOptions, binary, front, run, tool, wait};
+use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use serde_json::Value;
 
 /// A configuration with the engines, the address and the admin listener of the running proxy.
@@ -155,11 +155,80 @@ fn a_drill_protects_its_frozen_engine_until_it_is_killed() {
         assert!(matches!(silent[..], [line] if line.contains("engine-0.sock")), "{report}");
     }
     // This engine freezes later, so the drill's would be replaced first.
-    let other = stack.signal_engine(1, Signal::STOP);
-    wait::eventually("the other engine is replaced", || stack.engine_pid(1) != other);
+    let unrelated = Stack::start();
+    let other = unrelated.signal_engine(1, Signal::STOP);
+    wait::eventually("the other engine is replaced", || unrelated.engine_pid(1) != other);
     assert_eq!(stack.engine_pid(0), engine);
     drop(program);
     wait::eventually("the drill's engine is replaced", || stack.engine_pid(0) != engine);
+}
+
+#[test]
+fn a_drill_spares_the_only_engine_that_signs() {
+    let mut command = Command::new("sh");
+    command.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh"]).arg(binary("hsm-proxy"));
+    let stack = Stack::start_with_command(command, StackOptions::default());
+    let directory = tempfile::tempdir().unwrap();
+    let file = configuration(&stack, directory.path());
+    let [signer, other] = [0, 1].map(|replica| stack.engine_pid(replica));
+    // Without the secret, the supervisor replaces no engine.
+    let settings = std::fs::read_to_string(stack.state_dir().join("engine.toml")).unwrap();
+    let secret = settings.lines().find_map(|line| line.strip_prefix("unseal-file = ")).unwrap();
+    std::fs::remove_file(stack.state_dir().join(secret.trim_matches('"'))).unwrap();
+    let assert_refused = |fault, reason| {
+        let error = run(&mut drill(&file, &["--yes", fault, "0"])).stderr;
+        assert!(error.contains("there is no failover") && error.contains(reason), "{error}");
+    };
+
+    let freeze = Program::start(&mut drill(&file, &["--yes", "--freeze", "0", "--for", "10min"]));
+    wait::eventually("the engine is stopped", || state_of(signer) == 'T');
+    let limit = Rlimit { current: Some(1), maximum: None };
+    prlimit(Pid::from_raw(other), Resource::Fsize, limit).unwrap();
+    wait::eventually("the first loss ends the freeze", || state_of(signer) != 'T');
+    drop(freeze);
+
+    await_check(&file, "engine-1.sock: the engine can't sign");
+    assert_refused("--freeze", "can't sign");
+    stack.signal_engine(1, Signal::STOP);
+    assert_refused("--kill", "engine-1.sock");
+    assert_eq!(stack.engine_pid(0), signer);
+}
+
+/// Waits until `hsm-proxy check` succeeds with this warning.
+fn await_check(file: &Path, warning: &str) {
+    wait::eventually(warning, || {
+        let check = run(Command::new(binary("hsm-proxy")).args(["check", "--config"]).arg(file));
+        check.code == Some(0) && check.stdout.contains(warning)
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn both_checks_report_a_frozen_supervisor() {
+    const WARNING: &str = "the supervisor is silent";
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let file = configuration(&stack, directory.path());
+    let engines = stack.state_dir().join("engine.toml");
+    let pid = std::fs::read_to_string(stack.state_dir().join("run/supervisor.pid")).unwrap();
+    let supervisor = hsm_e2e::Orphan(pid.trim().parse().unwrap());
+    let signal =
+        |signal| rustix::process::kill_process(Pid::from_raw(supervisor.0).unwrap(), signal);
+    let warns = |name, config: &Path| {
+        run(Command::new(binary(name)).args(["check", "--config"]).arg(config))
+            .stdout
+            .contains(WARNING)
+    };
+    signal(Signal::STOP).unwrap();
+    assert!(warns("hsm-engine", &engines));
+    let status = stack.banner.lines().find_map(|line| line.trim().strip_prefix("status ")).unwrap();
+    let readyz = format!("http://{}/readyz", status.split('/').nth(2).unwrap());
+    wait::eventually("the proxy warns", || {
+        run(stack.curl(&tool::require("curl")).arg(&readyz)).stdout.contains(WARNING)
+    });
+    await_check(&file, WARNING);
+    signal(Signal::CONT).unwrap();
+    wait::eventually("it is over", || !warns("hsm-engine", &engines) && !warns("hsm-proxy", &file));
 }
 
 #[test]

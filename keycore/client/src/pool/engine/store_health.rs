@@ -59,6 +59,11 @@ impl Engine {
             Err(ReplyError::Refused(refusal)) if requires_login(refusal.code) => {
                 self.on_session_ended(options, &refusal, now);
             }
+            Err(ReplyError::Refused(refusal)) if refusal.code == RefusalCode::ShuttingDown => {
+                let mut status = StoreStatus::default();
+                status.warning = Some(refusal.to_string());
+                self.store_poll.last = Some((status, now));
+            }
             Err(_) => {}
         }
     }

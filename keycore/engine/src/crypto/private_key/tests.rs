@@ -48,6 +48,14 @@ fn an_unsupported_rsa_size_is_reported() {
 }
 
 #[test]
+fn a_multi_prime_rsa_key_is_reported() {
+    let oid = element(OBJECT_IDENTIFIER, &[RSA_ENCRYPTION]);
+    let modulus = element(INTEGER, &[&[0], &[0x81; 256]]);
+    let key = element(SEQUENCE, &[&element(INTEGER, &[&[1]]), &modulus]);
+    assert!(refusal(&rsa_pkcs8(&[&oid], &key)).contains("multi-prime"));
+}
+
+#[test]
 fn an_ml_dsa_key_without_its_seed_round_trips() {
     for algorithm in [KeyAlgorithm::MlDsa44, KeyAlgorithm::MlDsa65, KeyAlgorithm::MlDsa87] {
         let generated = PrivateKey::generate(algorithm).unwrap();

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Creates good and bad chains for *.hsm.test. All but no-key and key-ends have the key www.
+# Creates good and bad chains for *.hsm.test. All but no-key and key-* have the key www.
 set -eu
 new="openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
 
@@ -33,6 +33,7 @@ leaf expires-soon -85
 leaf not-yet-valid +5
 leaf no-key +0 other.csr
 leaf key-ends +0 rotated.csr
+leaf key-type +0 p521.csr
 leaf client +0 ../www.csr clientAuth
 leaf direct +0 ../www.csr serverAuth root
 cp ../www.crt other-name.pem

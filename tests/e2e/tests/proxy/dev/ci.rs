@@ -63,8 +63,6 @@ fn the_script_fails_if_one_request_is_lost() {
 #[ignore = "slow"]
 fn the_script_fails_without_failover() {
     let output = script(&[&application(RESPONSE), "--replicas", "1"]);
-    // A slow restart of the only engine fails the drill before it tests the failover.
-    let reasons = ["there is no failover", "handshakes failed: ", "the worst handshake took"];
-    assert!(reasons.iter().any(|it| output.stdout.contains(it)), "{}", output.stdout);
+    assert_has(&output.stderr, "there is no failover");
     assert_eq!(output.code, Some(1));
 }
