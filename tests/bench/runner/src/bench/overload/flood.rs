@@ -27,6 +27,9 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CLIENT_CPU_PERCENT: f64 = 85.0;
 const MAX_CLIENT_LAG_MS: f64 = 250.0;
 
+/// A higher ratio of goodput to capacity shows that the capacity was underestimated.
+const MAX_GOODPUT_RATIO: f64 = 1.25;
+
 pub(super) struct Flood {
     pub(super) site: Site,
     pub(super) capacity: f64,
@@ -81,7 +84,10 @@ impl Flood {
             row.reports.insert("other site", report);
         }
         row.add("client CPU %", client_cpu);
-        row.invalid = client_problem(&report, client_cpu);
+        row.invalid = client_problem(&report, client_cpu).or_else(|| {
+            (goodput > MAX_GOODPUT_RATIO * capacity)
+                .then(|| "the server was faster than its measured capacity".to_owned())
+        });
         row.version = Some(peer.version().to_owned());
         row.reports.insert("flood", report);
         Ok(())
