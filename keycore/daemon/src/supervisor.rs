@@ -31,7 +31,6 @@ use reload::{RollingRestart, Step};
 use signing::SigningFailures;
 use socket_dir::SupervisorFiles;
 use store_lock::StoreLock;
-use watchdog::Watchdog;
 
 use crate::check;
 use crate::config::Snapshot;
@@ -113,7 +112,6 @@ struct Supervisor {
     /// When to ping the replicas.
     ping_at: Instant,
     store_lock: StoreLock,
-    watchdog: Watchdog,
     /// Whether the replicas were pinged for the next step of the rolling restart.
     has_pinged: bool,
     /// The process that lacked a socket at the last check.
@@ -214,7 +212,6 @@ impl Supervisor {
             watch_at: now,
             ping_at: now,
             store_lock: StoreLock::default(),
-            watchdog: Watchdog::default(),
             has_pinged: false,
             suspect: None,
             restore_failure: None,
@@ -225,7 +222,6 @@ impl Supervisor {
     fn run(mut self) -> Result<(), StartError> {
         let mut events = Events::with_capacity(64);
         loop {
-            self.watchdog.configure(&self.accepted.config);
             self.watch_sockets();
             self.start_due();
             match self.poll.poll(&mut events, self.timeout()) {
@@ -339,7 +335,7 @@ impl Supervisor {
                     );
                 }
                 if !self.ever_ready {
-                    self.watchdog.start();
+                    watchdog::start(self.accepted.path.clone());
                 }
                 self.ever_ready = true;
                 replica.failures.reset();

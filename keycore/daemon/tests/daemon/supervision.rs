@@ -217,9 +217,7 @@ fn readiness_is_reported_to_an_abstract_socket() {
     let manager = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
     manager.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let _daemon = Daemon::start_under(&["env", &format!("NOTIFY_SOCKET=@{name}")], "replicas = 1");
-    let mut message = [0; 64];
+    let mut message = [0; 32];
     let length = manager.recv(&mut message).unwrap();
     assert_eq!(&message[..length], b"READY=1");
-    let length = manager.recv(&mut message).unwrap();
-    assert_eq!(&message[..length], b"WATCHDOG_USEC=60000000\nWATCHDOG=1");
 }

@@ -29,11 +29,23 @@ fn check_and_reload_report_the_truth_under_systemd() {
     // The supervisor enables the watchdog itself. A shorter timeout saves a minute.
     let property =
         |name| machine.run(&format!("systemctl show --value -p {name} hsm-engine")).success();
-    assert_eq!(property("WatchdogUSec"), "1min\n");
+    let await_watchdog =
+        |timeout| wait::eventually(timeout, || property("WatchdogUSec").trim() == timeout);
+    await_watchdog("1min");
     let unit = "/etc/systemd/system/hsm-engine.service";
     machine.run(&format!("sed -i '/^Type=/a WatchdogSec=6s' {unit}")).success();
     machine.run("systemctl daemon-reload && systemctl restart hsm-engine").success();
-    machine.run("systemctl kill --kill-who=main -s STOP hsm-engine").success();
+    for file in [CONFIG, "/etc/hsm-engine/unseal"] {
+        machine.run(&format!("mv {file} {file}.away")).success();
+        await_watchdog("0");
+        machine.run(&format!("mv {file}.away {file}")).success();
+        await_watchdog("6s");
+    }
+    wait::eventually("the supervisor freezes with the watchdog enabled", || {
+        machine.run("systemctl kill --kill-who=main -s CONT hsm-engine").success();
+        machine.run("systemctl kill --kill-who=main -s STOP hsm-engine").success();
+        property("WatchdogUSec") == "6s\n"
+    });
     wait::eventually("systemd restarts the frozen supervisor", || property("NRestarts") != "0\n");
     machine.await_engines();
 

@@ -171,10 +171,7 @@ fn a_drill_spares_the_only_engine_that_signs() {
     let directory = tempfile::tempdir().unwrap();
     let file = configuration(&stack, directory.path());
     let [signer, other] = [0, 1].map(|replica| stack.engine_pid(replica));
-    // Without the secret, the supervisor replaces no engine.
-    let settings = std::fs::read_to_string(stack.state_dir().join("engine.toml")).unwrap();
-    let secret = settings.lines().find_map(|line| line.strip_prefix("unseal-file = ")).unwrap();
-    std::fs::remove_file(stack.state_dir().join(secret.trim_matches('"'))).unwrap();
+    prevent_restarts(&stack);
     let assert_refused = |fault, reason| {
         let error = run(&mut drill(&file, &["--yes", fault, "0"])).stderr;
         assert!(error.contains("there is no failover") && error.contains(reason), "{error}");
@@ -192,6 +189,41 @@ fn a_drill_spares_the_only_engine_that_signs() {
     stack.signal_engine(1, Signal::STOP);
     assert_refused("--kill", "engine-1.sock");
     assert_eq!(stack.engine_pid(0), signer);
+}
+
+#[test]
+#[ignore = "needs privileged, strace"]
+fn hanging_workers_are_reported_and_fail_no_site() {
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let file = configuration(&stack, directory.path());
+    prevent_restarts(&stack);
+    let mut strace = Command::new(tool::require("strace"));
+    strace.args(["-qo", "/dev/null", "--inject=futex:delay_enter=300s"]);
+    for task in std::fs::read_dir(format!("/proc/{}/task", stack.engine_pid(0))).unwrap().flatten()
+    {
+        if std::fs::read(task.path().join("comm")).is_ok_and(|it| it.starts_with(b"worker-")) {
+            strace.arg("-p").arg(task.file_name());
+        }
+    }
+    let _tracer = Program::start(&mut strace);
+    await_finding(&stack, "worker threads hang");
+    await_check(&file, "worker threads hang");
+}
+
+/// Deletes the unseal secret, without which the supervisor replaces no engine.
+fn prevent_restarts(stack: &Stack) {
+    let text = std::fs::read_to_string(stack.state_dir().join("engine.toml")).unwrap();
+    let secret = text.lines().find_map(|line| line.strip_prefix("unseal-file = ")).unwrap();
+    std::fs::remove_file(stack.state_dir().join(secret.trim_matches('"'))).unwrap();
+}
+
+fn await_finding(stack: &Stack, cause: &str) {
+    let status = stack.banner.lines().find_map(|line| line.trim().strip_prefix("status ")).unwrap();
+    let readyz = format!("http://{}/readyz", status.split('/').nth(2).unwrap());
+    wait::eventually(cause, || {
+        run(stack.curl(&tool::require("curl")).arg(&readyz)).stdout.contains(cause)
+    });
 }
 
 /// Waits until `hsm-proxy check` succeeds with this warning.
@@ -221,11 +253,7 @@ fn both_checks_report_a_frozen_supervisor() {
     };
     signal(Signal::STOP).unwrap();
     assert!(warns("hsm-engine", &engines));
-    let status = stack.banner.lines().find_map(|line| line.trim().strip_prefix("status ")).unwrap();
-    let readyz = format!("http://{}/readyz", status.split('/').nth(2).unwrap());
-    wait::eventually("the proxy warns", || {
-        run(stack.curl(&tool::require("curl")).arg(&readyz)).stdout.contains(WARNING)
-    });
+    await_finding(&stack, WARNING);
     await_check(&file, WARNING);
     signal(Signal::CONT).unwrap();
     wait::eventually("it is over", || !warns("hsm-engine", &engines) && !warns("hsm-proxy", &file));

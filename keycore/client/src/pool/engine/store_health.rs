@@ -15,9 +15,13 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// expired session.
 const SLOW_INTERVAL: Duration = Duration::from_millis(1_500);
 
+/// The first delay before an unanswered poll is repeated. By then, an engine whose workers hang
+/// refuses new requests with that reason.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(15);
+
 #[derive(Default)]
 pub(super) struct StorePoll {
-    /// `None` while a poll is in flight, or if the engine is too old to support it.
+    /// `None` if the engine is too old to support polls.
     pub(super) due: Option<Instant>,
     last: Option<(StoreStatus, Instant)>,
 }
@@ -29,7 +33,10 @@ impl Engine {
         let session = self.session.as_mut().filter(|session| is_due && session.has_capacity());
         if session.is_some_and(|session| session.internal_request(Tag::Store, &StoreHealth).is_ok())
         {
-            self.store_poll.due = None;
+            let answered_at =
+                self.store_poll.last.as_ref().map(|(_, at)| *at).max(self.ready_since);
+            let waited = answered_at.map_or(Duration::ZERO, |at| now.duration_since(at));
+            self.store_poll.due = Some(now + waited.max(MIN_RETRY_DELAY));
             self.wake_io_task();
         }
         let (mut status, received_at) =
