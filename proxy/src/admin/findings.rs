@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use serde::Serialize;
 
-use crate::admin::engine_status::EngineStatus;
+use crate::admin::engine_status::{EngineStatus, is_ready};
 use crate::admin::readiness::obstacle;
 use crate::finding::{Finding, Kind, Severity};
 use crate::generation::Generation;
@@ -150,7 +150,9 @@ impl Monitor {
         all.extend(engines.findings());
         all.extend(engines.login_finding());
         all.extend(metrics.acme.findings(MAX_PER_SOURCE));
-        all.extend(metrics.shortages.findings());
+        // Queues also fill up while nothing signs, and more cores would not help.
+        let shortages = metrics.shortages.findings().into_iter();
+        all.extend(shortages.filter(|it| it.kind != Kind::Overload || is_ready(&engines.signers)));
         all.extend(metrics.control.findings());
         all.extend(metrics.reloads.is_behind().then(|| {
             let cause = "the last reload failed, or some settings need a restart";

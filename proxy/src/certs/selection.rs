@@ -204,6 +204,12 @@ impl Certificates {
         chosen.map(Served::current)
     }
 
+    /// Returns the index of the client's certificate, unless that is the first.
+    pub(crate) fn alternative_for(&self, hello: &ClientHello<'_>) -> Option<usize> {
+        let chosen = (self.served.len() > 1).then(|| self.choose(hello))??;
+        self.served.iter().position(|it| std::ptr::eq(it, chosen)).filter(|&index| index > 0)
+    }
+
     fn choose(&self, hello: &ClientHello<'_>) -> Option<&Served> {
         // rustls has already removed the schemes that fit none of the client's cipher suites.
         let offered = hello.signature_schemes();

@@ -35,6 +35,11 @@ pub(super) enum TargetError {
         .1.display()
     )]
     Ambiguous(PathBuf, PathBuf),
+    #[error(
+        "this could mean the proxy of {0}, or the `hsm-proxy dev` of a parent directory, so \
+         nothing was done; pass --config {0} or --state-dir {1}"
+    )]
+    OtherProject(PathBuf, PathBuf),
     #[error("{0}; name a file with --config, or a running `hsm-proxy dev` with --state-dir")]
     NoDefault(ConfigError),
     #[error("`hsm-proxy dev` does not use ACME: its certificates come from its local CA")]
@@ -51,10 +56,7 @@ impl Selection {
     /// Returns the proxy for a command that contacts it, its engines or its CA.
     pub(super) fn target(&self) -> Result<Target, TargetError> {
         if let Some(file) = &self.config
-            && let Some(state_dir) = running_state_dir()
-            && let Ok(instance) = Instance::find(&state_dir)
-            && let Ok(served) = instance.file().canonicalize()
-            && file.canonicalize().is_ok_and(|file| file == served)
+            && let Some(state_dir) = running_state_dirs().find(|it| serves(it, file))
         {
             return Err(TargetError::Ambiguous(file.clone(), state_dir));
         }
@@ -63,15 +65,20 @@ impl Selection {
 
     /// Returns the proxy for a command that only reads files, for which `--config` is unambiguous.
     pub(super) fn offline_target(&self) -> Result<Target, TargetError> {
-        let state_dir =
-            match (&self.state_dir, running_state_dir().filter(|_| self.config.is_none())) {
-                (Some(directory), _) => directory.clone(),
-                (None, None) => return Ok(self.file_target()),
-                (None, Some(found)) if may_have_default_config() => {
-                    return Err(TargetError::Ambiguous(DEFAULT_CONFIG.into(), found));
-                }
-                (None, Some(found)) => found,
-            };
+        let state_dir = match (
+            &self.state_dir,
+            running_state_dirs().next().filter(|_| self.config.is_none()),
+        ) {
+            (Some(directory), _) => directory.clone(),
+            (None, None) => return Ok(self.file_target()),
+            (None, Some(found)) if may_have_default_config() => {
+                return Err(TargetError::Ambiguous(DEFAULT_CONFIG.into(), found));
+            }
+            (None, Some(found)) => match other_project_file(&found) {
+                Some(file) => return Err(TargetError::OtherProject(file, found)),
+                None => found,
+            },
+        };
         Ok(Target::Dev(Box::new(Instance::find(&state_dir)?)))
     }
 
@@ -133,12 +140,28 @@ impl Target {
     }
 }
 
-/// Returns the default state directory of a `dev` that runs in the working directory or above it.
-fn running_state_dir() -> Option<PathBuf> {
+/// Returns the working directory and its parents, as relative paths.
+fn directories_upward() -> impl Iterator<Item = PathBuf> {
     let depth = std::env::current_dir().map_or(1, |directory| directory.components().count());
-    (0..depth)
-        .map(|up| Path::new(&"../".repeat(up)).join(DEFAULT_STATE_DIR))
-        .find(|it| dev::is_running(it))
+    (0..depth).map(|up| "../".repeat(up).into())
+}
+
+/// Returns the default state directory of each `dev` that runs in the working directory or above.
+fn running_state_dirs() -> impl Iterator<Item = PathBuf> {
+    directories_upward().map(|it| it.join(DEFAULT_STATE_DIR)).filter(|it| dev::is_running(it))
+}
+
+fn serves(state_dir: &Path, file: &Path) -> bool {
+    let served = Instance::find(state_dir).ok().and_then(|it| it.file().canonicalize().ok());
+    served.is_some() && served == file.canonicalize().ok()
+}
+
+/// Returns a configuration file that is nearer than the `dev` of `state_dir`, and is not its own.
+fn other_project_file(state_dir: &Path) -> Option<PathBuf> {
+    directories_upward()
+        .take_while(|it| Some(it.as_path()) != state_dir.parent())
+        .map(|it| it.join("hsm-proxy.toml"))
+        .find(|file| file.exists() && !serves(state_dir, file))
 }
 
 fn config_error(file: &Path, error: ConfigError) -> TargetError {

@@ -14,6 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::config::{Limits, Timeouts};
 use crate::metrics::{Metrics, QueuedHandshake};
 use schedule::{Grant, Position, Schedule};
+pub(super) use window::Sample;
 
 /// The wait after which a QUIC client has probably left. Its packets can't be read while it is
 /// queued, and a client that times out sends none.
@@ -71,8 +72,8 @@ pub(super) struct Slot {
     grant: Grant,
     /// How long the handshake has waited for this slot.
     pub(super) wait: Duration,
-    /// How long the signature was queued in an engine. `None` until it is requested.
-    pub(super) engine_wait: Option<Duration>,
+    /// `None` until the signature request has ended.
+    pub(super) sample: Option<Sample>,
 }
 
 /// The site is overloaded, or its queue is full or too long for the handshake timeout.
@@ -128,7 +129,7 @@ impl SigningBudget {
     }
 
     fn slot(self: &Arc<Self>, grant: Grant) -> Slot {
-        Slot { budget: Arc::clone(self), grant, wait: Duration::ZERO, engine_wait: None }
+        Slot { budget: Arc::clone(self), grant, wait: Duration::ZERO, sample: None }
     }
 
     fn schedule(&self) -> MutexGuard<'_, Schedule<oneshot::Sender<Slot>>> {
@@ -139,7 +140,7 @@ impl SigningBudget {
 impl Drop for Slot {
     fn drop(&mut self) {
         let mut schedule = self.budget.schedule();
-        schedule.release(&self.grant, self.engine_wait);
+        schedule.release(&self.grant, self.sample);
         if !schedule.has_queues() {
             return;
         }

@@ -12,7 +12,7 @@ use rustls::SignatureScheme;
 use rustls::sign::CertifiedKey;
 use tokio::task::futures::TaskLocalFuture;
 
-use super::budget::{BudgetLimits, QueueFull, SigningBudget, Slot};
+use super::budget::{BudgetLimits, QueueFull, Sample, SigningBudget, Slot};
 use super::{EngineTime, SignatureTime};
 use crate::metrics::Metrics;
 
@@ -64,13 +64,13 @@ impl Admission {
     /// slot unless it turns out to need a signature.
     pub(crate) fn new(
         budget: &Arc<SigningBudget>,
-        site: &str,
+        site: Box<str>,
         limits: BudgetLimits,
         resumes: bool,
     ) -> Self {
         Self {
             budget: Arc::clone(budget),
-            site: site.into(),
+            site,
             limits,
             resumes,
             signature_requested: Cell::new(false),
@@ -134,10 +134,10 @@ impl InProgress {
         self.admission.signature_requested.get()
     }
 
-    /// Records how long the signature was queued in an engine, which adjusts the budget.
-    pub(super) fn record_engine_wait(&self, wait: Duration) {
+    /// Reports the signature's timing to the budget. The first report counts.
+    pub(super) fn record_sample(&self, sample: Sample) {
         if let Some(slot) = &mut *self.admission.slot.borrow_mut() {
-            slot.engine_wait = Some(wait);
+            slot.sample.get_or_insert(sample);
         }
     }
 
@@ -158,9 +158,7 @@ impl InProgress {
     pub(super) fn may_sign(&self) -> bool {
         let admission = &self.admission;
         admission.signature_requested.set(true);
-        if let Some(slot) = &mut *admission.slot.borrow_mut() {
-            // A key source that reports no wait is limited only by the settings.
-            slot.engine_wait = Some(Duration::ZERO);
+        if admission.slot.borrow().is_some() {
             return true;
         }
         let Some(slot) = admission.budget.try_acquire(&admission.site, admission.limits) else {
@@ -187,6 +185,11 @@ impl InProgress {
     pub(super) fn record_signature_time(&self, requested_at: Instant, scheme: SignatureScheme) {
         let latency = requested_at.elapsed();
         let engine = self.engine_time.take();
+        // A key source that reports no queue is limited only by the settings.
+        self.record_sample(Sample {
+            queued: engine.map_or(Duration::ZERO, |it| it.queued),
+            latency,
+        });
         self.metrics.timings.record_signature(latency, engine);
         self.signature.set(Some(SignatureTime { requested_at, latency, engine, scheme }));
     }

@@ -227,7 +227,7 @@ impl Handshaker {
     /// site's queue is too long.
     async fn admit(
         &self,
-        Selection { site, certificate, .. }: &Selection<'_>,
+        Selection { site, certificate, alternative, .. }: &Selection<'_>,
         HandshakeInfo { sni, signature }: &HandshakeInfo,
         signing_failed: Arc<AtomicBool>,
         resumes: bool,
@@ -235,6 +235,8 @@ impl Handshaker {
     ) -> Option<Rc<InProgress>> {
         // A name with a certificate of its own has a queue of its own, like a site.
         let queue = sni.as_deref().filter(|_| certificate.is_some()).unwrap_or(site.name());
+        // So does each further key of a site, because one may be much slower than the others.
+        let queue = alternative.map_or_else(|| queue.into(), |it| format!("{queue} {it}").into());
         let admission = Admission::new(&self.budget, queue, limits, resumes);
         if admission.acquire().await.is_err() {
             site.requests.handshake_refused();
@@ -295,6 +297,8 @@ struct Selection<'a> {
     site: &'a Arc<Site>,
     /// The certificate that was looked up for the SNI name, if the site has per-name certificates.
     certificate: Option<Arc<CertifiedKey>>,
+    /// The index of the client's certificate among the site's own, unless it is the first.
+    alternative: Option<usize>,
     config: Arc<ServerConfig>,
 }
 
@@ -380,7 +384,12 @@ impl<'a> Selection<'a> {
         }
         let kinds = certificate.as_deref().map_or(site.certificates.key_kinds(), KeyKinds::of);
         match tls.for_client(hello, site, kinds, transport) {
-            Some(config) => Ok(Self { site, certificate, config }),
+            Some(config) => Ok(Self {
+                site,
+                certificate,
+                alternative: site.certificates.alternative_for(hello),
+                config,
+            }),
             None => {
                 let error = rustls::Error::General("the site has no TLS configuration".to_owned());
                 Err((INTERNAL_ERROR, HandshakeError::Tls(error)))
@@ -394,7 +403,7 @@ impl<'a> Selection<'a> {
         let name = address.as_deref().unwrap_or(sni);
         let site = tls.sites.ordering_site(name)?;
         let config = site.challenges.as_ref()?.tls_alpn_01_config(name).await?;
-        Some(Self { site, certificate: None, config })
+        Some(Self { site, certificate: None, alternative: None, config })
     }
 }
 

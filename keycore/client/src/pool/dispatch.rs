@@ -45,6 +45,8 @@ pub(super) struct Dispatch {
     next_generation: u32,
     /// Calls for which no engine had capacity, oldest first. Keys of finished calls are skipped.
     queue: VecDeque<CallKey>,
+    /// How long a call waits while no engine is connected.
+    fail_fast_after: Duration,
     /// Refused calls, ordered by the time of their retry.
     retries: BinaryHeap<Reverse<(Instant, CallKey)>>,
     /// A lower bound on the deadlines of all calls.
@@ -74,6 +76,7 @@ impl Dispatch {
             calls: Slab::new(),
             next_generation: 0,
             queue: VecDeque::new(),
+            fail_fast_after: options.fail_fast_after,
             retries: BinaryHeap::new(),
             earliest_deadline: None,
             budget: options.hedging.as_ref().map(HedgeBudget::new),
@@ -276,7 +279,7 @@ impl Dispatch {
                 Ok(Some(Event::Reply { tag, body })) => {
                     let mut elapsed = None;
                     let refusal = match tag {
-                        Tag::Ping => None,
+                        Tag::Ping { .. } => None,
                         Tag::Contact { .. } => {
                             let (freshness, ttl) = Freshness::from_reply(body);
                             self.engines[index].set_freshness(freshness, now + ttl);
@@ -425,7 +428,7 @@ impl Dispatch {
                 call.queued_since = Some(now);
             }
             self.queue.push_back(key);
-            self.arm_timer(now + self.options.fail_fast_after);
+            self.arm_timer(now + self.fail_fast_after);
         }
     }
 
@@ -596,6 +599,7 @@ impl Dispatch {
     /// Handles the recovery of an engine, which can now take queued calls and those of frozen
     /// engines.
     fn on_recovered(&mut self, now: Instant) {
+        self.fail_fast_after = self.options.fail_fast_after;
         for waker in self.waiting_for_usable.drain(..) {
             waker.wake();
         }

@@ -66,7 +66,9 @@ pub(super) enum Tag {
         key: CallKey,
         quick: bool,
     },
-    Ping,
+    Ping {
+        sent: Instant,
+    },
     /// A poll of the cluster's machines.
     Machines,
     /// A poll of the shared store's health.
@@ -81,7 +83,7 @@ impl Tag {
     fn is_quick(self) -> bool {
         match self {
             Self::Call { quick, .. } | Self::Contact { quick, .. } => quick,
-            Self::Ping => true,
+            Self::Ping { .. } => true,
             Self::Machines | Self::Store | Self::Devices | Self::Report => false,
         }
     }
@@ -497,7 +499,13 @@ impl Engine {
                 self.progressed_at = now;
             }
             Tag::Contact { .. } => self.progressed_at = now,
-            Tag::Ping => self.is_ping_in_flight = false,
+            Tag::Ping { sent } => {
+                self.is_ping_in_flight = false;
+                // A ping must not make an unused far engine look faster than a near one that signs.
+                if !self.is_far() || self.speed.latency().is_some() {
+                    self.speed.on_ping(now - sent, now);
+                }
+            }
             Tag::Machines | Tag::Store | Tag::Devices | Tag::Report => {}
         }
     }
@@ -551,10 +559,9 @@ impl Engine {
 
     /// Returns whether a ping was sent.
     fn ping(&mut self, now: Instant) -> bool {
-        let is_sent = self
-            .session
-            .as_mut()
-            .is_some_and(|session| session.internal_request(Tag::Ping, &Ping).is_ok());
+        let is_sent = self.session.as_mut().is_some_and(|session| {
+            session.internal_request(Tag::Ping { sent: now }, &Ping).is_ok()
+        });
         if is_sent {
             self.is_ping_in_flight = true;
             self.on_request_sent(true, now);

@@ -29,7 +29,8 @@ pub struct PoolOptions {
     /// password hashes. Default: 10 s.
     pub login_timeout: Duration,
     /// How long a call waits while no engine is connected. This should cover the first reconnect to
-    /// a restarted engine. A call also waits for an engine's first connection. Default: 500 ms.
+    /// a restarted engine. A call also waits for an engine's first connection. Once a call has
+    /// failed, the others wait at most 500 ms. Default: 500 ms.
     pub fail_fast_after: Duration,
     /// How often an idle connection is pinged. Default: 1 s.
     pub ping_interval: Duration,

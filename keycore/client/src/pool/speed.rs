@@ -26,9 +26,12 @@ pub(super) struct Speed {
     average: Duration,
     sampled_at: Option<Instant>,
     /// When the engine last got a call, and the pool's number of calls at that time.
-    last_call: Option<(Instant, u64)>,
+    last_call: (Option<Instant>, u64),
     /// The number of consecutive late replies, and the time of the first.
     late: Option<(u32, Instant)>,
+    last_ping: Duration,
+    /// Whether pings have become faster since the last call.
+    has_improved: bool,
 }
 
 impl Speed {
@@ -38,7 +41,8 @@ impl Speed {
 
     /// Records that the engine gets a call, after the pool has begun `calls`.
     pub(super) fn on_call(&mut self, calls: u64, now: Instant) {
-        self.last_call = Some((now, calls));
+        self.last_call = (Some(now), calls);
+        self.has_improved = false;
     }
 
     /// Records a reply. `usual` is the latency that a comparable engine rarely exceeds.
@@ -54,6 +58,17 @@ impl Speed {
         self.late = is_late.then_some((count.saturating_add(1), since));
     }
 
+    /// Records the round trip of a ping. With many pools, each makes too few calls to notice a
+    /// change soon.
+    pub(super) fn on_ping(&mut self, round_trip: Duration, now: Instant) {
+        // No call is faster than a ping.
+        self.average = self.average.max(round_trip / 2);
+        self.sampled_at.get_or_insert(now);
+        if std::mem::replace(&mut self.last_ping, round_trip) > (round_trip + NOISE) * 2 {
+            self.has_improved = true;
+        }
+    }
+
     /// Returns how many times slower the engine is than the `fastest` latency, rounded down.
     /// Returns 1 if it is due for a probe.
     pub(super) fn slowdown(
@@ -62,8 +77,10 @@ impl Speed {
         calls: u64,
         now: Instant,
     ) -> usize {
-        let is_due = |(time, call)| now >= time + DECAY_TIME && calls >= call + CALLS_PER_PROBE;
-        if self.average < NOISE || self.last_call.is_none_or(is_due) {
+        let (time, call) = self.last_call;
+        let is_due =
+            || calls >= call + CALLS_PER_PROBE && time.is_none_or(|it| now >= it + DECAY_TIME);
+        if self.average < NOISE || self.has_improved || is_due() {
             return 1;
         }
         let ratio = |fastest| (self.average + NOISE).div_duration_f32(fastest + NOISE) as usize;

@@ -54,8 +54,8 @@ impl Link {
         let mut status = Status::default();
         status.description = "test\u{1b}[2J".to_owned();
         status.sessions = 2;
-        status.max_wait = 10 * TIMEOUT;
-        status.sign_timeout = 10 * TIMEOUT;
+        status.max_wait = TIMEOUT;
+        status.sign_timeout = TIMEOUT;
         let status = Arc::new(Mutex::new(status));
         let reported = Arc::clone(&status);
         let report = move || frame(&FromLink::Status(reported.lock().unwrap().clone())).unwrap();

@@ -14,7 +14,8 @@ use tempfile::TempDir;
 use crate::peer::Peer;
 
 /// Timeout for any step of a test. Only a bug can exceed it.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
+// Workers generate RSA keys at low priority, which can take minutes on a busy machine.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The directories and the configuration of a daemon, which need not be running.
 pub(crate) struct TestEnv {

@@ -166,7 +166,16 @@ pub(crate) fn check_password(
         let user = find(txn, name)?;
         user.map(|user| check_not_locked(&user.content, now).map(|()| user)).transpose()
     };
-    let found = engine.transact(find_unlocked);
+    let mut found = engine.transact(find_unlocked);
+    // Another machine may have unlocked the account.
+    if engine.is_shared()
+        && matches!(&found, Err(it) if it.refusal.code == RefusalCode::AccountLocked)
+    {
+        found = match engine.fetch_updates(now) {
+            true => engine.transact(find_unlocked),
+            false => Err(Denial::unreachable()),
+        };
+    }
     let user = found.as_ref().ok().and_then(Option::as_ref);
     let dummy =
         PasswordHash::dummy(engine.options.password_cost, user.map_or([0; 16], |it| it.id.0));

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::BudgetLimits;
 use super::overload::{Overload, TARGET_WAIT};
-use super::window::Window;
+use super::window::{Sample, Window};
 
 /// How long a client may wait if it arrives during an overload.
 const MAX_OVERLOAD_WAIT: Duration = Duration::from_millis(500);
@@ -157,11 +157,12 @@ impl<T> Schedule<T> {
         }
     }
 
-    /// Frees a slot. `queued` is its signature's wait in an engine, if it requested one.
-    pub(super) fn release(&mut self, grant: &Grant, queued: Option<Duration>) {
-        self.total.release(queued, grant.total_in_use);
+    /// Frees a slot. There is no `sample` if its handshake did not sign.
+    pub(super) fn release(&mut self, grant: &Grant, sample: Option<Sample>) {
+        // A key that hangs must not shrink the window of all sites.
+        self.total.release(sample.filter(|&it| it != Sample::UNSIGNED), grant.total_in_use);
         if let Some(site) = self.sites.get_mut(&grant.site) {
-            site.load.release(queued, grant.site_in_use);
+            site.load.release(sample, grant.site_in_use);
             if site.load.in_use == 0 && !site.is_in_rotation {
                 self.sites.remove(&grant.site);
             }
@@ -272,9 +273,9 @@ impl Load {
         self.in_use < limit.min(self.window.size())
     }
 
-    fn release(&mut self, queued: Option<Duration>, concurrent: usize) {
-        if let Some(queued) = queued {
-            self.window.update(queued, concurrent, self.in_use);
+    fn release(&mut self, sample: Option<Sample>, concurrent: usize) {
+        if let Some(sample) = sample {
+            self.window.update(sample, concurrent, self.in_use);
         }
         self.in_use -= 1;
     }

@@ -60,7 +60,9 @@ impl Simulation {
         let slot = timeout_at(start + closes_after * SECOND, self.budget.acquire(site, limits));
         let Ok(Ok(mut slot)) = slot.await else { return Err(start.elapsed()) };
         let signing_starts = self.busy_until.get().max(Instant::now());
-        slot.engine_wait = Some(signing_starts - Instant::now());
+        let queued = signing_starts - Instant::now();
+        slot.sample =
+            Some(Sample { queued, latency: queued + SECOND / self.capacity + self.round_trip });
         self.busy_until.set(signing_starts + SECOND / self.capacity);
         sleep_until(self.busy_until.get() + self.round_trip).await;
         let time = start.elapsed();
@@ -184,12 +186,14 @@ fn a_fixed_number_of_patient_clients_loses_nothing() {
         for it in std::iter::repeat_n(Rc::clone(it), 1000) {
             clients.spawn_local(async move {
                 for _ in 0..4 {
-                    it.handshake("a", Client::Patient).await.unwrap();
+                    it.handshake("0", Client::Patient).await.unwrap();
                     sleep(SECOND / 1000).await;
                 }
             });
         }
-        clients.join_all().await;
+        let (_, impatient) =
+            tokio::join!(clients.join_all(), it.offer(20, Client::Tcp(1), 1..21, 0..1));
+        assert!(impatient.iter().all(Result::is_err));
     });
 }
 

@@ -14,6 +14,20 @@ pub(super) struct Window {
     target: Duration,
 }
 
+/// The timing of one signature.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::signing) struct Sample {
+    /// The part of the latency that it has spent in an engine's queue.
+    pub(in crate::signing) queued: Duration,
+    pub(in crate::signing) latency: Duration,
+}
+
+impl Sample {
+    /// A signature for which the engines had no time.
+    pub(in crate::signing) const UNSIGNED: Self =
+        Self { queued: Duration::MAX, latency: Duration::MAX };
+}
+
 impl Window {
     /// The window of one site. It starts small, because the key may be in a slow device.
     pub(super) const SITE: Self = Self::new(8, 4, Duration::from_millis(200));
@@ -29,11 +43,17 @@ impl Window {
         self.size
     }
 
-    /// Records that a signature was `queued` for so long, after it started as one of `concurrent`.
-    /// `in_use` signatures are in progress now.
-    pub(super) fn update(&mut self, queued: Duration, concurrent: usize, in_use: usize) {
+    /// Records a signature that started as one of `concurrent`. `in_use` are in progress now.
+    pub(super) fn update(&mut self, sample: Sample, concurrent: usize, in_use: usize) {
+        let ratio = if sample.queued <= self.target {
+            self.target.div_duration_f32(sample.queued)
+        } else {
+            // Only the queue must shrink, and not the number of signatures in transit.
+            let transit = sample.latency.saturating_sub(sample.queued);
+            (transit + self.target).div_duration_f32(transit + sample.queued)
+        };
         // Little's law. The cast saturates if the signature was not queued.
-        let ideal = (self.target.div_duration_f32(queued) * concurrent as f32) as usize;
+        let ideal = (ratio * concurrent as f32) as usize;
         if ideal < in_use {
             // In proportion, so that many quick signatures don't hide the queue of a slow key.
             let size = in_use - (in_use - ideal).div_ceil(4);

@@ -26,6 +26,7 @@ use super::members::Membership;
 use super::probes::LastSignature;
 use super::settings;
 use crate::boxed::spawn_local;
+use crate::signing::budget::Sample;
 use crate::signing::keys::{SignerStatus, SigningCounts, TicketSecretError};
 use crate::signing::{EngineTime, in_progress};
 use crate::throttle::Throttle;
@@ -39,9 +40,6 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 /// How long to avoid `TlsSignTimed` after an engine rejects it as unknown. It is then tried again,
 /// because the engine may have been upgraded.
 const TIMING_RETRY_INTERVAL: Duration = Duration::from_mins(1);
-
-/// The wait that an engine's `Overloaded` stands for: the default of a device's `max-wait`.
-const OVERLOADED_WAIT: Duration = Duration::from_secs(1);
 
 thread_local! {
     /// This worker's connections, by [`Engines::id`], because each pool is logged in as one user.
@@ -351,12 +349,11 @@ impl Engines {
         let reply =
             handshake_fiber::wait(worker.sign_timed(request, Instant::now() + self.timeout));
         let Ok(reply) = reply else { return self.sign_blocking(request) };
-        handshake.record_engine_wait(match &reply {
-            Ok((.., Some(time))) => time.queued,
-            Err(Error::DeadlineExceeded) => self.timeout,
-            Err(Error::Refused(it)) if it.code == RefusalCode::Overloaded => OVERLOADED_WAIT,
-            _ => Duration::ZERO,
-        });
+        if matches!(&reply, Err(Error::DeadlineExceeded))
+            || matches!(&reply, Err(Error::Refused(it)) if it.code == RefusalCode::Overloaded)
+        {
+            handshake.record_sample(Sample::UNSIGNED);
+        }
         let (bytes, engine, time) = reply?;
         handshake.record_signer(worker.pool.engine_name(engine), time);
         Ok(bytes)

@@ -232,6 +232,8 @@ fn a_command_without_options_means_dev_only_if_there_is_no_production() {
         run(command.arg(binary("hsm-proxy")).current_dir(&project))
     };
     with_own_etc("true", "reload").success();
+    let nested = with_own_etc("mkdir other && cd other && : >hsm-proxy.toml", "reload");
+    assert_has(&nested.stderr, "pass --config hsm-proxy.toml or --state-dir ../.hsm-dev");
     assert_has(&with_own_etc("cd /", "ready").stderr, "with --state-dir");
     for line in ["reload", "ready", "explain https://localhost/"] {
         let output = with_own_etc("install -D /dev/null /etc/hsm-proxy/hsm-proxy.toml", line);

@@ -24,6 +24,9 @@ const MIN_SUSPECT_TIME: Duration = Duration::from_millis(25);
 /// The pool's own calls don't show this if the load comes from other pools.
 const MAX_HEDGE_TARGET_LATENCY: Duration = Duration::from_millis(50);
 
+/// How long a call waits once an outage has outlasted the time for a restart.
+const MAX_OUTAGE_WAIT: Duration = Duration::from_millis(500);
+
 /// The minimum interval between ticks, which is the timer's resolution.
 const TICK: Duration = Duration::from_millis(1);
 
@@ -211,9 +214,10 @@ impl Dispatch {
         while let Some(&key) = self.queue.front() {
             if let Some(call) = self.call(key).filter(|call| call.outcome.is_none()) {
                 let since = call.queued_since.unwrap_or(now);
-                if self.may_recover() || now < since + self.options.fail_fast_after {
+                if self.may_recover() || now < since + self.fail_fast_after {
                     return;
                 }
+                self.fail_fast_after = self.fail_fast_after.min(MAX_OUTAGE_WAIT);
                 let error = self.no_engine_error();
                 self.fail(key, error);
             }
@@ -268,7 +272,7 @@ impl Dispatch {
             None
         } else {
             let front = self.queue.front().copied().and_then(|key| self.call(key)?.queued_since);
-            front.map(|since| since + self.options.fail_fast_after)
+            front.map(|since| since + self.fail_fast_after)
         };
         let hedge = self.engines.iter().filter_map(|engine| Some(engine.hedges.front()?.0)).min();
         let retry = self.retries.peek().map(|&Reverse((due, _))| due);

@@ -517,3 +517,20 @@ fn a_stall_of_this_thread_is_not_blamed_on_the_engines() {
     let _ = done.send(());
     engines.join().unwrap();
 }
+
+#[test]
+fn only_the_first_calls_of_an_outage_wait_for_a_restart() {
+    run(async {
+        let mut setup = Setup::with(1, |it| it.fail_fast_after = Duration::from_secs(3)).await;
+        for _ in 0..2 {
+            setup.engines[0].kill();
+            wait_until("it is down", || setup.usable() == 0).await;
+            for seconds in [3, 0] {
+                let (slowest, errors) = sign_many(&setup.pool, 2).await;
+                assert_eq!((slowest.as_secs(), errors.len()), (seconds, 2));
+            }
+            setup.engines[0].restart();
+            wait_until("it is back", || setup.usable() == 1).await;
+        }
+    });
+}

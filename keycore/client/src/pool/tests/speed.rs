@@ -81,3 +81,16 @@ fn many_pools_do_not_hedge_into_their_common_overload() {
         assert!(hedges <= 64, "each pool hedges only until it has measured the engines: {hedges}");
     });
 }
+
+#[test]
+fn a_pool_with_few_calls_learns_from_its_pings() {
+    run(async {
+        let setup = Setup::new(2).await;
+        spawn_local(wait_until("the test ends", || false));
+        for (millis, share) in [(200, 0), (0, 50)] {
+            setup.delay(0, millis);
+            sleep(Duration::from_secs(3)).await;
+            assert_eq!(setup.share_of_first(1, 4).await, share);
+        }
+    });
+}
