@@ -59,6 +59,8 @@ fn page_is_valid_prometheus_text_and_every_metric_is_documented() {
             "hedge_wins",
             "engine",
             "device",
+            "login",
+            "session_left",
         ]
         .iter()
         .any(|prefix| name.strip_prefix("hsm_proxy_").unwrap().starts_with(prefix))
