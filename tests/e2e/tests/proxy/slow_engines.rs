@@ -11,7 +11,7 @@ use hsm_e2e::{Stack, StandaloneProxy, binary, run, wait};
 use hsm_hosts::DelayRelay;
 use serde_json::Value;
 
-const DELAY: Duration = Duration::from_millis(200);
+const DELAY: Duration = Duration::from_millis(400);
 
 /// The handshakes over which a share is measured.
 const BATCH: u64 = 100;
@@ -19,12 +19,12 @@ const BATCH: u64 = 100;
 #[test]
 fn a_slow_engine_is_avoided_and_reported_until_it_recovers() {
     let setup = Setup::start(2);
-    let is_shared = || setup.batch().iter().all(|&answers| answers >= BATCH / 4);
+    let is_shared = || setup.batch(2).iter().all(|&answers| answers >= BATCH / 4);
     wait::eventually("equal engines share the load", is_shared);
 
     setup.relays[0].set_delay(DELAY);
     wait::eventually("the slow engine is avoided and reported", || {
-        let answers = setup.batch();
+        let answers = setup.batch(2);
         answers[0] < BATCH / 20 && setup.is_reported(0) && !setup.is_reported(1)
     });
 
@@ -36,7 +36,7 @@ fn a_slow_engine_is_avoided_and_reported_until_it_recovers() {
 fn a_distant_engine_that_is_the_only_one_serves_every_handshake() {
     let setup = Setup::start(1);
     setup.relays[0].set_delay(DELAY);
-    assert!(setup.batch()[0] >= BATCH);
+    assert!(setup.batch(32)[0] >= BATCH);
     assert!(!setup.is_reported(0));
 }
 
@@ -61,11 +61,13 @@ impl Setup {
     }
 
     /// Makes handshakes, which must all succeed. Returns the number of answers of each engine.
-    fn batch(&self) -> Vec<u64> {
+    /// On a busy machine, a high `concurrency` makes every engine slow.
+    fn batch(&self, concurrency: u16) -> Vec<u64> {
         let before = self.answers();
         run(Command::new(binary("hsm-loadtest"))
             .args(["handshakes", "--connect", &self.proxy.tls.to_string(), "--timeout", "60s"])
-            .args(["--count", &BATCH.to_string(), "--rate", "50", "--concurrency", "16", "--ca"])
+            .args(["--count", &BATCH.to_string(), "--rate", "50"])
+            .args(["--concurrency", &concurrency.to_string(), "--ca"])
             .arg(self.stack.ca()))
         .success();
         self.answers().iter().zip(before).map(|(after, before)| after - before).collect()

@@ -86,13 +86,10 @@ fn a_refused_password_file_is_reported_while_the_previous_password_works() {
     let stack = Monitored::serving("");
     let is_reported = || stack.proxy.page("/readyz").contains("the engines refuse the password in");
     stack.sh("cp -p web right; echo a mistyped password >web");
-    wait::eventually("a login tries the file", || {
-        stack.engines.as_user("alice", "user logout web").success();
-        wait::eventually("the proxy signs", || {
-            stack.proxy.connect("localhost", &stack.engines.path("localhost.pem")).is_ok()
-        });
-        is_reported()
-    });
+    wait::eventually("the file is read", || stack.proxy.log().contains("reloaded the files"));
+    stack.engines.as_user("alice", "user logout web").success();
+    wait::eventually("a login tries the file", is_reported);
+    stack.proxy.connect("localhost", &stack.engines.path("localhost.pem")).unwrap();
     stack.sh("mv right web");
     wait::eventually("the warning ends", || !is_reported());
 }
