@@ -86,7 +86,8 @@ fn a_refused_password_file_is_reported_while_the_previous_password_works() {
     let stack = Monitored::serving("");
     let is_reported = || stack.proxy.page("/readyz").contains("the engines refuse the password in");
     stack.sh("cp -p web right; echo a mistyped password >web");
-    wait::eventually("the file is read", || stack.proxy.log().contains("reloaded the files"));
+    let log = || fs::read_to_string(stack.engines.path("proxy.log")).unwrap();
+    wait::eventually("the file is read", || log().contains("reloaded the files"));
     stack.engines.as_user("alice", "user logout web").success();
     wait::eventually("a login tries the file", is_reported);
     stack.proxy.connect("localhost", &stack.engines.path("localhost.pem")).unwrap();
