@@ -18,6 +18,7 @@ mod https;
 mod jws;
 mod operator;
 mod order;
+mod order_params;
 mod renew_now;
 mod renewal;
 mod revoked;

@@ -3,6 +3,8 @@
 //! A site's file is named after its first host. So an edited site copies the certificate that it
 //! needs from another file, and a replaced certificate is kept if the new one lacks a name.
 
+mod rules;
+
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,6 +14,7 @@ use time::OffsetDateTime;
 
 use super::error::AcmeError;
 use super::fingerprint;
+use super::order_params::OrderParams;
 use super::revoked::is_revoked;
 use super::state::{Progress, SiteFiles};
 use crate::certs::chain::Chain;
@@ -19,6 +22,7 @@ use crate::certs::files::pem_files;
 use crate::certs::retained::RetainedChain;
 use crate::config::{Config, HostPattern, SiteSettings};
 use crate::file_io;
+use rules::{Cleanup, ConfiguredCas, Origin, Stored};
 
 /// Starts the name of a file that belongs to no site. No host name has a plus sign.
 const KEPT_PREFIX: &str = "kept+";
@@ -37,19 +41,10 @@ impl Origins {
             let ca = site.acme.directory(settings).to_string();
             by_name.extend(site.host.iter().map(|it| (it.certified_name().to_owned(), ca.clone())));
         }
+        let cas = ConfiguredCas { by_name, default };
         let origin = move |certificate| {
             let files = SiteFiles { certificate };
-            let progress = files.read();
-            // The configured CA is that of the first name which still has a site.
-            let mut words =
-                progress.order_params.split(' ').chain(progress.previous_params.split(' '));
-            let ca = words.find_map(|name| by_name.get(name)).unwrap_or(&default);
-            let is_current = progress.order_params.split(' ').next() == Some(ca.as_str());
-            let origin = match is_from(&progress, ca) {
-                Some(is_configured) => Origin::Ca { is_configured },
-                None if is_current && is_kept(&files.certificate) => Origin::Kept,
-                None => return None,
-            };
+            let origin = cas.origin(&files.read(), is_kept(&files.certificate))?;
             Some((files.certificate, origin))
         };
         let read = |path: &Path| Ok(pem_files(path)?.into_iter().filter_map(origin).collect());
@@ -70,26 +65,13 @@ impl Origins {
     }
 }
 
-enum Origin {
-    Ca {
-        is_configured: bool,
-    },
-    /// The operator has provided it, and it was in use while the current CA was configured.
-    Kept,
-}
-
-fn is_from(progress: &Progress, ca: &str) -> Option<bool> {
-    progress.origin().map(|(directory, _)| directory == ca)
-}
-
-/// Takes over the `interim` certificates that a site is served with. One that the directory `ca`
+/// Takes over the `interim` certificates that a site is served with. One that the configured CA
 /// has issued for all `hosts` becomes the site's own. Returns whether there was one.
 pub(super) fn adopt(
     files: &SiteFiles,
     interim: &[RetainedChain],
     hosts: &[HostPattern],
-    ca: &str,
-    order_params: &str,
+    order_params: &OrderParams,
     protected: &BTreeSet<PathBuf>,
 ) -> Result<bool, AcmeError> {
     let Some(_lock) = files.lock()? else { return Ok(false) };
@@ -98,26 +80,20 @@ pub(super) fn adopt(
     // The configuration no longer names these files, so a restart would not find them.
     for chain in foreign.into_iter().filter_map(RetainedChain::certificates) {
         let kept = kept(files, &chain[0]);
-        kept.write(&kept.read().for_other_site(order_params))?;
+        kept.write(&kept.read().for_other_site(Some(order_params)))?;
         kept.install(&to_pem(&chain))?;
     }
-    let suitable = |files: &SiteFiles| {
-        let chain = load_valid(files).filter(|_| is_from(&files.read(), ca) != Some(false));
-        let chain = chain.filter(|_| !is_revoked(&files.certificate));
-        chain.filter(|chain| hosts.iter().all(|host| chain.covers(host)))
-    };
-    let own = files.read();
+    let own = read(files);
     // Deleting the file is a request for a new certificate.
-    if suitable(files).is_some() || (own.origin().is_some() && !files.certificate.exists()) {
+    let is_deleted = own.progress.origin().is_some() && !files.certificate.exists();
+    if is_deleted || own.suitable(hosts, order_params).is_some() {
         return Ok(false);
     }
-    for source in stored.into_iter().map(|it| SiteFiles { certificate: it.path.clone() }) {
-        let progress = source.read();
-        let is_foreign = is_kept(&source.certificate) && progress.origin().is_none();
-        if let Some(chain) = suitable(&source).filter(|_| !is_foreign) {
-            install(files, &chain, progress.certificate_params(), protected)?;
-            let request = own.request;
-            files.write(&Progress { request, ..progress.for_other_site(order_params) })?;
+    for source in stored.into_iter().map(|it| read(&SiteFiles { certificate: it.path.clone() })) {
+        if let Some(chain) = source.suitable(hosts, order_params) {
+            install(files, chain, source.progress.origin(), protected)?;
+            let progress = source.progress.for_other_site(Some(order_params));
+            files.write(&Progress { request: own.progress.request, ..progress })?;
             return Ok(true);
         }
     }
@@ -173,7 +149,7 @@ pub(super) fn follow(
         && let Some(_lock) = files.lock()?
     {
         files.install(&to_pem(new.certificates()))?;
-        files.write(&source.read().for_other_site(""))?;
+        files.write(&source.read().for_other_site(None))?;
     }
     Ok(true)
 }
@@ -184,14 +160,14 @@ pub(super) fn replace(
     new: &Chain,
     protected: &BTreeSet<PathBuf>,
 ) -> Result<(), AcmeError> {
-    install(files, new, &files.read().order_params, protected)
+    install(files, new, files.read().order_params.as_ref(), protected)
 }
 
 /// Replaces a site's certificate with one that was ordered with `order_params`.
 fn install(
     files: &SiteFiles,
     new: &Chain,
-    order_params: &str,
+    order_params: Option<&OrderParams>,
     protected: &BTreeSet<PathBuf>,
 ) -> Result<(), AcmeError> {
     let pem = to_pem(new.certificates());
@@ -216,7 +192,7 @@ fn replace_superseded(
     files: &SiteFiles,
     old: Option<&Chain>,
     new: &Chain,
-    order_params: &str,
+    order_params: Option<&OrderParams>,
     protected: &BTreeSet<PathBuf>,
 ) -> Result<(), AcmeError> {
     let directory = files.certificate.parent().unwrap_or(Path::new("."));
@@ -232,29 +208,23 @@ fn replace_superseded(
         {
             continue;
         }
-        let chain = load_valid(&other);
-        let is_copy = chain.as_ref().zip(old).is_some_and(|(it, old)| it.leaf() == old.leaf());
-        let is_superseded = chain.as_ref().is_some_and(|it| {
-            it.leaf() != new.leaf()
-                && it.not_before() <= new.not_before()
-                && it.names().iter().all(|name| new.names().contains(name))
-        });
-        if is_kept(&other.certificate) {
-            if is_copy || is_superseded || chain.is_none() || is_revoked(&other.certificate) {
+        match read(&other).cleanup(old, new) {
+            Cleanup::Leave => {}
+            Cleanup::Remove => {
                 fs::remove_file(&other.certificate).map_err(failed)?;
                 // Earlier releases stored none for a certificate from a configured file.
                 let _ = fs::remove_file(other.progress());
             }
-        } else if (is_copy || is_superseded)
-            && let Some(_lock) = other.lock()?
-        {
-            other.install(&to_pem(new.certificates()))?;
-            // A site that returns to this file must notice if the CA has changed since.
-            other.write(&Progress {
-                previous_params: order_params.to_owned(),
-                challenge: files.read().challenge,
-                ..Progress::default()
-            })?;
+            Cleanup::Replace => {
+                let Some(_lock) = other.lock()? else { continue };
+                other.install(&to_pem(new.certificates()))?;
+                // A site that returns to this file must notice if the CA has changed since.
+                other.write(&Progress {
+                    previous_params: order_params.cloned(),
+                    challenge: files.read().challenge,
+                    ..Progress::default()
+                })?;
+            }
         }
     }
     Ok(())
@@ -268,6 +238,15 @@ fn kept(files: &SiteFiles, leaf: &[u8]) -> SiteFiles {
 
 fn is_kept(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(KEPT_PREFIX.as_bytes()))
+}
+
+fn read(files: &SiteFiles) -> Stored {
+    Stored {
+        chain: load_valid(files),
+        progress: files.read(),
+        is_kept: is_kept(&files.certificate),
+        is_revoked: is_revoked(&files.certificate),
+    }
 }
 
 fn load_valid(files: &SiteFiles) -> Option<Chain> {

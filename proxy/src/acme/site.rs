@@ -25,6 +25,7 @@ use super::directory::DirectoryCache;
 use super::error::AcmeError;
 use super::https::HttpsClient;
 use super::order::OrderFlow;
+use super::order_params::OrderParams;
 use super::renewal::{self, RenewalSuggestion, Window};
 use super::revoked::is_revoked;
 use super::site_key::{self, SiteKey};
@@ -266,8 +267,8 @@ impl AcmeClient {
     }
 
     pub(super) async fn progress(&self, site: &AcmeSite) -> Progress {
-        let order_params = Progress::order_params(&self.settings_of(site), &site.hosts);
-        let fresh = Progress { order_params: order_params.clone(), ..Progress::default() };
+        let order_params = OrderParams::new(&self.settings_of(site), &site.hosts);
+        let fresh = Progress { order_params: Some(order_params.clone()), ..Progress::default() };
         let stored = site.storage.run(move |storage| Ok(storage.read(&order_params)));
         let mut progress = stored.await.unwrap_or(fresh);
         // The new settings may fix the failure, so they are tried at once.
@@ -475,7 +476,7 @@ impl AcmeClient {
         // then forgotten.
         self.write(site, progress).await?;
         let directory = settings.directory.to_string();
-        let is_same_ca = progress.origin().map(|(origin, _)| origin == directory);
+        let is_same_ca = progress.origin().map(|origin| origin.directory == directory);
         let account = self.open_account(is_same_ca == Some(true)).await?;
         let current = site.certificate().await;
 
@@ -643,10 +644,10 @@ pub(super) fn changed_setting(
     chain: &Chain,
     progress: &Progress,
 ) -> Option<&'static str> {
-    let (directory, profile) = progress.origin()?;
-    if directory != settings.directory.to_string() {
+    let origin = progress.origin()?;
+    if origin.directory != settings.directory.to_string() {
         Some("directory")
-    } else if profile != settings.profile.as_deref() {
+    } else if origin.profile != settings.profile {
         Some("profile")
     } else {
         let key_type = algorithm::from_spki(chain.spki()).ok();

@@ -12,8 +12,9 @@ use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
 use super::error::AcmeError;
+use super::order_params::{self, OrderParams};
 use super::renewal;
-use crate::config::{AcmeSettings, AcmeUrl, ChallengeKind, HostPattern};
+use crate::config::{AcmeUrl, ChallengeKind};
 
 /// Stored pauses are capped at this value.
 const MAX_PAUSE: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -21,16 +22,13 @@ const MAX_PAUSE: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The free space that an order requires, in bytes. A chain takes about 4 KiB.
 const REQUIRED_SPACE: usize = 16 * 1024;
 
-/// Precedes the profile in [`Progress::order_params`].
-const PROFILE_PREFIX: &str = " profile=";
-
 /// The persistent state of a site's order and retries.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
 pub(super) struct Progress {
     /// The CA, challenge type, names and profile. Progress stored for other parameters is ignored.
-    #[serde(rename = "of")]
-    pub(super) order_params: String,
+    #[serde(rename = "of", with = "order_params")]
+    pub(super) order_params: Option<OrderParams>,
     /// The URL of the current order, if any.
     pub(super) order: Option<String>,
     /// Whether the CA may have issued that order's certificate.
@@ -49,9 +47,9 @@ pub(super) struct Progress {
     pub(super) issued: u64,
     /// The number of consecutive orders that were made long before the certificate was due.
     pub(super) early: u32,
-    /// The `order_params` of the current certificate while `issued` is 0; empty if unknown.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub(super) previous_params: String,
+    /// The `order_params` of the current certificate while `issued` is 0, if they are known.
+    #[serde(skip_serializing_if = "Option::is_none", with = "order_params")]
+    pub(super) previous_params: Option<OrderParams>,
     /// Why the last attempt failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) failure: Option<String>,
@@ -76,43 +74,28 @@ impl Progress {
         serde_json::from_slice(text).unwrap_or_default()
     }
 
-    /// Returns the CA, challenge type, names and profile as one string.
-    pub(super) fn order_params(settings: &AcmeSettings, hosts: &[HostPattern]) -> String {
-        let names: Vec<_> = hosts.iter().map(HostPattern::as_str).collect();
-        let profile = settings.profile.as_ref().map(|name| format!("{PROFILE_PREFIX}{name}"));
-        let challenge = settings.challenge.name();
-        let profile = profile.unwrap_or_default();
-        format!("{} {challenge} {}{profile}", settings.directory, names.join(" "))
-    }
-
     /// Returns this progress if it has these `order_params`. Otherwise returns a fresh one, which
     /// remembers where the current certificate came from.
-    pub(super) fn for_order(self, order_params: &str) -> Self {
-        if self.order_params == order_params {
+    pub(super) fn for_order(self, order_params: &OrderParams) -> Self {
+        if self.order_params.as_ref() == Some(order_params) {
             return self;
         }
-        self.for_other_site(order_params)
+        self.for_other_site(Some(order_params))
     }
 
     /// Returns a fresh progress for a site that takes over the certificate of this one.
-    pub(super) fn for_other_site(&self, order_params: &str) -> Self {
+    pub(super) fn for_other_site(&self, order_params: Option<&OrderParams>) -> Self {
         Self {
-            order_params: order_params.to_owned(),
-            previous_params: self.certificate_params().to_owned(),
+            order_params: order_params.cloned(),
+            previous_params: self.origin().cloned(),
             challenge: self.challenge,
             ..Self::default()
         }
     }
 
-    /// Returns the directory URL and the profile with which the current certificate was ordered.
-    pub(super) fn origin(&self) -> Option<(&str, Option<&str>)> {
-        let params = self.certificate_params();
-        let (directory, _) = params.split_once(' ')?;
-        Some((directory, params.split_once(PROFILE_PREFIX).map(|(_, profile)| profile)))
-    }
-
-    pub(super) fn certificate_params(&self) -> &str {
-        if self.issued > 0 { &self.order_params } else { &self.previous_params }
+    /// Returns the parameters with which the current certificate was ordered.
+    pub(super) fn origin(&self) -> Option<&OrderParams> {
+        if self.issued > 0 { self.order_params.as_ref() } else { self.previous_params.as_ref() }
     }
 
     /// Accepts a request of `hsm-proxy renew`, which also ends any backoff.
@@ -330,9 +313,10 @@ mod tests {
     fn progress_is_kept_only_for_the_same_purpose() {
         let directory = tempfile::tempdir().unwrap();
         let files = SiteFiles { certificate: directory.path().join("a.example.pem") };
+        let [a, b] = ["ca http-01 a", "ca http-01 b"].map(|it| OrderParams::parse(it).unwrap());
         let order = Some("https://ca.example/1".to_owned());
         let progress = Progress {
-            order_params: "a".to_owned(),
+            order_params: Some(a.clone()),
             order,
             failures: 3,
             not_before: 100,
@@ -341,24 +325,37 @@ mod tests {
             ..Progress::default()
         };
         files.write(&progress).unwrap();
-        assert_eq!(files.read().for_order("a"), progress);
+        assert_eq!(files.read().for_order(&a), progress);
         assert_eq!(
-            files.read().for_order("b"),
+            files.read().for_order(&b),
             Progress {
-                order_params: "b".to_owned(),
-                previous_params: "a".to_owned(),
+                order_params: Some(b),
+                previous_params: Some(a.clone()),
                 ..Progress::default()
             }
         );
         assert_eq!(progress.pause(UNIX_EPOCH + Duration::from_secs(40)), Duration::from_secs(60));
         assert_eq!(progress.pause(SystemTime::now()), Duration::ZERO);
-        let mut fresh = Progress { order_params: "a".to_owned(), ..Progress::default() };
+        let mut fresh = Progress { order_params: Some(a.clone()), ..Progress::default() };
         fresh.merge(&progress);
         assert_eq!(fresh, Progress { order: None, ..progress.clone() });
         let far = Progress { not_before: u64::MAX, ..Progress::default() };
         assert_eq!(far.pause(SystemTime::now()), MAX_PAUSE);
         fs::write(files.progress(), "{").unwrap();
         assert_eq!(files.read().failures, 0);
+    }
+
+    #[test]
+    fn order_parameters_keep_their_stored_form() {
+        let text = "https://ca.example/dir dns-01 a.example *.b.example profile=short lived";
+        let stored =
+            Progress::parse(format!(r#"{{"of":"","previous-params":"{text}"}}"#).as_bytes());
+        let origin = stored.origin().unwrap();
+        assert_eq!(origin.directory, "https://ca.example/dir");
+        assert_eq!(origin.names, ["a.example", "*.b.example"]);
+        assert_eq!(origin.profile.as_deref(), Some("short lived"));
+        let written = serde_json::json!(stored);
+        assert!(written["of"] == "" && written["previous-params"] == text, "{written}");
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::cluster::OrderClaim;
 use super::error::AcmeError;
+use super::order_params::OrderParams;
 use super::state::{Progress, SiteFiles};
 use super::{adoption, on_blocking_thread, with_file};
 use crate::certs::chain::Chain;
@@ -54,7 +55,7 @@ impl Storage {
     }
 
     /// Returns the stored progress, or a fresh one if it has other `order_params`.
-    pub(super) fn read(&self, order_params: &str) -> Progress {
+    pub(super) fn read(&self, order_params: &OrderParams) -> Progress {
         match self {
             Self::Files(files) => files.read().for_order(order_params),
             Self::Cluster(claim) => {

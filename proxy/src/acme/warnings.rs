@@ -14,6 +14,7 @@ use super::block_on;
 use super::directory::Directory;
 use super::error::AcmeError;
 use super::https::HttpsClient;
+use super::order_params::OrderParams;
 use super::renewal::default_renewal_time;
 use super::revoked::is_revoked;
 use super::site::AcmeSite;
@@ -121,7 +122,7 @@ pub(crate) fn last_failure(defaults: &AcmeSettings, site: &SiteSettings) -> Opti
 }
 
 fn stored_progress(defaults: &AcmeSettings, site: &SiteSettings) -> Option<Progress> {
-    let order_params = Progress::order_params(&site.acme.apply(defaults), &site.host);
+    let order_params = OrderParams::new(&site.acme.apply(defaults), &site.host);
     let files = SiteFiles { certificate: defaults.certificate_file(site) };
     let stored = file_io::call(&defaults.state_dir, move |_| Ok(files.read())).ok()?;
     Some(stored.for_order(&order_params))

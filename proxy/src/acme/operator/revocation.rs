@@ -48,7 +48,7 @@ pub(super) fn revoke(
     let progress = stored_copy(config, &chain)
         .map(|certificate| SiteFiles { certificate }.read())
         .unwrap_or_default();
-    let origin = progress.origin().map(|(directory, _)| directory);
+    let origin = progress.origin().map(|it| it.directory.as_str());
     authorities.sort_by_cached_key(|settings| {
         let mut hosts = sites_of(config, settings).flat_map(|site| &site.host);
         let has_name = hosts.any(|host| chain.names().contains(&host.certified_name().into()));

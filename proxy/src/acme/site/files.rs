@@ -8,6 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{AcmeClient, AcmeSite, NextOrder, RECHECK_INTERVAL, Schedule};
 use crate::acme::error::AcmeError;
+use crate::acme::order_params::OrderParams;
 use crate::acme::state::{Progress, SiteFiles};
 use crate::acme::storage::Storage;
 use crate::acme::{adoption, file_poll_interval, random_fraction, with_file};
@@ -35,11 +36,10 @@ impl AcmeClient {
             return;
         }
         let hosts = site.hosts.clone();
-        let order_params = Progress::order_params(&self.settings_of(site), &hosts);
-        let ca = self.settings.directory.to_string();
+        let order_params = OrderParams::new(&self.settings_of(site), &hosts);
         let protected = Arc::clone(&self.observed.borrow().foreign_files);
         let adopt = move |files: &SiteFiles| {
-            adoption::adopt(files, &interim, &hosts, &ca, &order_params, &protected)
+            adoption::adopt(files, &interim, &hosts, &order_params, &protected)
         };
         let site = &*site.name;
         match with_files(files, adopt).await {
