@@ -222,11 +222,8 @@ cert = "$cert"
 to = "$UPSTREAM"
 END
     # The proxy retries a failed order, and the new configuration may be its fix.
-    report=$(hsm-proxy check --as hsm-proxy --config /etc/hsm-proxy/next.toml) ||
-        case $report in
-        *'the last order failed'*) ;;
-        *) echo "$report" >&2; return 1 ;;
-        esac
+    report=$(hsm-proxy check --allow-failed-orders --as hsm-proxy \
+        --config /etc/hsm-proxy/next.toml) || { echo "$report" >&2; return 1; }
     echo "$report"
     mv /etc/hsm-proxy/next.toml /etc/hsm-proxy/hsm-proxy.toml
     systemctl --quiet enable hsm-proxy

@@ -76,21 +76,29 @@ passes() {
     report=$(hsm-proxy check --as hsm-proxy --config "$@" 2>&1)
 }
 
+# errors FILE. Prints the kind and the subject of each error.
+errors() {
+    hsm-proxy check --as hsm-proxy --config "$1" --allow-failed-orders --json 2>/dev/null |
+        grep -o '"error":true,"kind":"[^"]*","subject":"[^"]*"'
+}
+
 # is_valid FILE
 is_valid() {
     passes "$1" --for-reload || return
     # Only the full check finds a wrong user or key. It must not block edits for a problem that
     # exists already, or for a failed order, which the proxy retries.
     [ -e proxy.toml ] && [ "$(cat "$1")" != "$(cat proxy.toml)" ] || return 0
-    passes "$1" || contains "$report" 'the last order failed' || ! (passes "$PWD/proxy.toml")
+    ! passes "$1" --allow-failed-orders || return 0
+    known=$(errors "$PWD/proxy.toml") && found=$(errors "$1") &&
+        ! echo "$found" | grep -qvxF "$known"
 }
 
 # install_configuration COMMAND... The running proxy reloads the file by itself.
 install_configuration() {
     "$@" >proxy.toml.new
     if ! is_valid "$PWD/proxy.toml.new"; then
-        # This container has no network, so it reaches no upstream.
-        echo "$report" | sed -e '/^warning upstream /d' -e "s|$PWD/proxy.toml.new|proxy.toml|g"
+        echo "$report" | sed "s|$PWD/proxy.toml.new|proxy.toml|g"
+        echo "This check has no network, so ignore any warning about an unreachable server."
         refuse "The proxy's configuration is unchanged. Fix proxy.toml or .env, and run this again."
     fi
     sync proxy.toml.new

@@ -16,6 +16,12 @@ groups:
         expr: hsm_proxy_failing_sites > 0
         labels: {severity: critical}
         annotations: {summary: Clients can't use a site. /readyz has the reason.}
+      # Covers every kind. The delay lets a more specific alert fire first.
+      - alert: CriticalFinding
+        expr: hsm_proxy_critical_findings > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: Clients or changes fail. /readyz has the cause and the remedy.}
       - alert: SignaturesFailing
         expr: rate(hsm_proxy_signature_failures_total[5m]) > 0
         labels: {severity: critical}
@@ -38,10 +44,13 @@ groups:
         expr: rate(hsm_proxy_certificate_lookups_total{result="unusable"}[5m]) > 0
         labels: {severity: warning}
         annotations: {summary: A certificate in a directory or the cluster is unusable.}
+      # Deliberate errors don't count, nor do requests for dotfiles that the upstream drops.
       - alert: ServerErrors
         expr: >-
           sum by (instance, site) (rate(hsm_proxy_requests_total{status="5xx"}[5m]))
           > 0.05 * sum by (instance, site) (rate(hsm_proxy_requests_total[5m]))
+          unless sum by (instance, site) (rate(hsm_proxy_server_errors_total{cause="failure"}[5m]))
+          <= 0.05 * sum by (instance, site) (rate(hsm_proxy_requests_total[5m]))
         for: 5m
         labels: {severity: critical}
         annotations: {summary: More than 5 % of a site's requests fail. See the proxy's log.}
@@ -62,12 +71,19 @@ groups:
         annotations: {summary: No server of a stream accepts connections.}
       - alert: UpstreamDown
         expr: hsm_proxy_upstream_up == 0
+        for: 1m
         labels: {severity: critical}
         annotations: {summary: An upstream server receives no requests.}
       - alert: UpstreamAddressDown
         expr: hsm_proxy_upstream_address_state{state=~"ejected|down"} == 1
+        for: 1m
         labels: {severity: warning}
         annotations: {summary: An address of an upstream's name receives no requests.}
+      - alert: ServerFailing
+        expr: hsm_proxy_findings{kind="server-failing"} > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: An upstream server keeps failing. /readyz names it.}
       - alert: UpstreamLookupFailing
         expr: hsm_proxy_upstream_lookup_failed == 1
         for: 5m
@@ -81,6 +97,10 @@ groups:
         expr: hsm_proxy_config_behind + hsm_proxy_stale_certificates > 0
         labels: {severity: warning}
         annotations: {summary: A changed file is not in use. Run hsm-proxy check.}
+      - alert: ChainIncomplete
+        expr: hsm_proxy_findings{kind="no-intermediates"} > 0
+        labels: {severity: warning}
+        annotations: {summary: A served chain may not reach a root. /readyz names the site.}
       - alert: ControlFailing
         expr: hsm_proxy_control_problem == 1
         for: 2m
@@ -96,6 +116,11 @@ groups:
         expr: hsm_proxy_acme_last_attempt_success == 0 or hsm_proxy_acme_account_replaced == 1
         labels: {severity: warning}
         annotations: {summary: An order failed or the account was replaced. Run hsm-proxy check.}
+      - alert: RenewalAtRisk
+        expr: hsm_proxy_findings{kind="renewal-failing"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: A certificate can't be renewed. /readyz has the reason.}
       - alert: ClusterSitesFailing
         expr: hsm_proxy_cluster_sites{state=~"failing|pending|expired|no-key"} > 0
         for: 15m

@@ -19,6 +19,7 @@ mod jws;
 mod operator;
 mod order;
 mod order_params;
+mod preconditions;
 mod renew_now;
 mod renewal;
 mod revoked;
@@ -40,24 +41,29 @@ use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
+pub(crate) use account::check_mac_key;
 pub(crate) use adoption::Origins;
 pub(crate) use dns::{DnsHelper, dns_warnings};
+pub(crate) use operator::Rehearsal;
 pub(crate) use operator::{AccountCommand, inspect};
 pub(crate) use renew_now::{RenewError, Request, ordering_site};
 pub(crate) use revoked::{Revoked, is_revoked};
 pub(crate) use site::AcmeSite;
 pub(crate) use warnings::{
-    cluster_warnings, key_warnings, last_failure, renewal_text, site_renewal, storage_problem,
+    Renewal, cluster_warnings, failed_orders, key_warnings, last_failure, site_renewal,
+    storage_problem,
 };
 
 use cluster::ClusterHosts;
 use directory::DirectoryCache;
 use error::AcmeError;
 use https::HttpsClient;
+use preconditions::Precondition;
 use site::AcmeClient;
 use state::SiteFiles;
 
 use crate::certs::health::{Health, Problem};
+use crate::certs::history::fingerprint;
 use crate::certs::retained::RetainedChain;
 use crate::certs::served::SiteCertificates;
 use crate::challenges::Challenges;
@@ -89,6 +95,7 @@ static FILE_PERMITS: Semaphore = Semaphore::const_new(32);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AcmePlan {
     authorities: Vec<AuthorityPlan>,
+    preconditions: Vec<Precondition>,
     /// The interim certificates that the sites are served with, by the site's name.
     interim: HashMap<Box<str>, Vec<RetainedChain>>,
     has_plain_listener: bool,
@@ -136,6 +143,7 @@ impl AcmePlan {
         let authorities: Vec<_> = config.acme_authorities().into_iter().map(plan).collect();
         (!authorities.is_empty()).then(|| Self {
             authorities,
+            preconditions: Precondition::from_config(config),
             interim: HashMap::new(),
             has_plain_listener: !config.proxy.redirect_listen.is_empty(),
         })
@@ -192,6 +200,7 @@ async fn follow_plans<T>(
     let mut tasks = JoinSet::new();
     let mut running = Vec::<AuthorityTasks>::new();
     let dns_lock = Arc::default();
+    let mut monitor = None::<(Vec<Precondition>, Task)>;
     loop {
         let (plan, _) = current(&configurations.borrow_and_update());
         let authorities = plan.as_ref().map(|plan| &plan.authorities[..]).unwrap_or_default();
@@ -206,6 +215,13 @@ async fn follow_plans<T>(
             {
                 own.update(authority, plan, &mut tasks);
             }
+        }
+        let needed = plan.as_ref().map(|plan| plan.preconditions.clone()).unwrap_or_default();
+        if monitor.as_ref().is_none_or(|(before, _)| *before != needed)
+            && let Some(keys) = keys.certificate_keys()
+        {
+            let task = preconditions::monitor(needed.clone(), keys, Arc::clone(&metrics));
+            monitor = Some((needed, Task(tasks.spawn(task))));
         }
         let has_cluster = running.iter().any(|it| it.cluster.is_some());
         metrics.retain(|site| {
@@ -404,12 +420,6 @@ async fn with_file<T: Send + 'static>(
         let source = io::Error::new(io::ErrorKind::TimedOut, "the file system does not respond");
         Err(AcmeError::File { path: path.into(), source })
     })
-}
-
-/// Returns 128 bits of the SHA-256 of `data`, in hexadecimal.
-fn fingerprint(data: &[u8]) -> String {
-    let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, data);
-    data_encoding::HEXLOWER.encode(&hash.as_ref()[..16])
 }
 
 /// Returns a random number in `[0, 1)`, for jitter.

@@ -5,7 +5,7 @@
 
 use std::fmt::{self, Display};
 
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::labels::labels;
 
@@ -21,7 +21,7 @@ pub(crate) struct Finding {
 }
 
 /// The urgency of a finding, the highest first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Severity {
     /// Clients or changes fail now.
@@ -50,6 +50,7 @@ labels! {
         EngineDown = "engine-down",
         EngineSlow = "engine-slow",
         EngineWarning = "engine-warning",
+        Unprotected = "unprotected",
         ConfigBehind = "config-behind",
         Stale = "stale",
         StaleFile = "stale-file",
@@ -121,10 +122,11 @@ impl Kind {
             Self::ConnectionLimit => "raise the limit if there is memory for it, or add a proxy",
             Self::EngineSlow => "check the engine's CPU quota, its memory and the network to it",
             Self::EngineWarning => "run `hsm cluster info` to confirm the repair",
+            Self::Unprotected => "correct the route, because requests bypass its restrictions",
             Self::ConfigBehind => "run `hsm-proxy reload`, which gives the reason",
             Self::Stale => "fix the new certificate before you restart or delete the previous key",
             Self::NoIntermediates => {
-                "install the leaf with exactly its own intermediates; if it has them, restart"
+                "install the leaf with exactly its own intermediates, or trust its root here"
             }
             Self::KeyType => "give the site a certificate with a P-256, P-384 or RSA key",
             Self::NotStapled => "fetch a current response into the site's `ocsp` file",

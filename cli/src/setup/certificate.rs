@@ -17,7 +17,6 @@ use time::OffsetDateTime;
 
 use super::answers::{Answers, CA_FILE, CertificateFiles, site_name};
 use super::cluster::{Cluster, PasswordUser, Session};
-use super::diagnostics::CA_NAME;
 use super::proxy::STATE_DIRECTORY;
 use super::report::Report;
 use super::service::PROXY_CONFIGURATION;
@@ -175,7 +174,7 @@ fn issue(
 
 fn create_ca(key: &RemoteKey<'_>) -> Result<Certificate, hsm_certs::Error> {
     // A client may trust the CAs of several machines, so each needs a unique name.
-    let name = format!("{CA_NAME} {}", key.info().id).parse()?;
+    let name = format!("hsm-proxy CA {}", key.info().id).parse()?;
     root_ca(key, &CaProfile { path_length: Some(0), ..CaProfile::new(name, valid_for(CA_DAYS)?) })
 }
 

@@ -1,49 +1,35 @@
 //! Extracts what the operator must know from the proxy's check report and log.
 
 use hsm_certs::DnsName;
-use keycore_service::proxy_output::{
-    ADDRESS_IN_USE, LAST_ORDER_FAILED, NO_CERTIFICATE_YET, NO_INTERMEDIATES, ORDER_FAILED,
-    ORDER_SUCCEEDED, SITE_ERROR, SITE_WARNING, WARNING,
-};
+use keycore_service::proxy_output::{ORDER_FAILED, ORDER_SUCCEEDED};
+use serde::Deserialize;
 
-/// The start of the name of each private CA that setup creates.
-pub(super) const CA_NAME: &str = "hsm-proxy CA";
-
-/// Returns the warnings in the output of `hsm-proxy check`, except those that setup itself causes.
-pub(super) fn warnings(report: &str) -> Vec<String> {
-    let mut warnings = Vec::new();
-    let mut site = "";
-    let mut lines = report.lines().peekable();
-    while let Some(line) = lines.next() {
-        // The warnings about a site are indented below its line.
-        if let Some(warning) = line.strip_prefix(SITE_WARNING) {
-            if !is_expected(warning) {
-                warnings.push(format!("{site}: {warning}"));
-            }
-        } else if let Some(text) = line.strip_prefix(WARNING) {
-            if lines.peek().is_some_and(|next| next.starts_with(' ')) {
-                site = text.split_once(": ").map_or(text, |(hosts, _)| hosts);
-            } else if !is_expected(text) {
-                warnings.push(text.to_owned());
-            }
-        }
-    }
-    warnings
+/// The output of `hsm-proxy check --json`.
+#[derive(Deserialize)]
+struct CheckReport {
+    findings: Vec<Finding>,
 }
 
-/// Whether `hsm-proxy check` has failed only because of orders, which setup waits for itself.
-pub(super) fn has_only_failed_orders(report: &str) -> bool {
-    let mut errors = report.lines().filter(|line| line.starts_with(SITE_ERROR)).peekable();
-    errors.peek().is_some() && errors.all(|error| error.ends_with(LAST_ORDER_FAILED))
+#[derive(Deserialize)]
+struct Finding {
+    kind: String,
+    heading: Option<String>,
+    message: String,
+    running: bool,
 }
 
-fn is_expected(warning: &str) -> bool {
-    // Either the proxy itself holds these ports, or starting it will report the conflict.
-    warning.contains(ADDRESS_IN_USE)
-        // Setup waits for the order, and reports its outcome.
-        || warning.contains(NO_CERTIFICATE_YET)
-        // The private CA is a root, which clients trust directly.
-        || (warning.contains(NO_INTERMEDIATES) && warning.contains(CA_NAME))
+/// Returns the warnings of `hsm-proxy check --json`, except those that setup itself handles.
+pub(super) fn warnings(report: &str) -> serde_json::Result<Vec<String>> {
+    // Starting the proxy reports a conflict of ports, and setup waits for the orders.
+    const EXPECTED: [&str; 3] = ["address-in-use", "order-pending", "order-failed"];
+    let findings = serde_json::from_str::<CheckReport>(report)?.findings.into_iter();
+    // The running proxy does not have this configuration yet.
+    let unexpected = findings.filter(|it| !it.running && !EXPECTED.contains(&it.kind.as_str()));
+    let line = |it: Finding| match it.heading {
+        Some(heading) => format!("{heading}: {}", it.message),
+        None => it.message,
+    };
+    Ok(unexpected.map(line).collect())
 }
 
 /// Returns the reason why the latest ACME order for one of `hosts` failed, if it did.
@@ -63,30 +49,15 @@ mod tests {
 
     #[test]
     fn only_unexpected_warnings_are_reported() {
-        let chain = |issuer| {
-            format!("        warning: the file contains no intermediate certificates: \"{issuer}\"")
-        };
-        let report = [
-            "warning a.example: P-256, 364 days left, key proven",
-            &chain("CN=hsm-proxy CA 1f"),
-            "ok      b.example: P-256, 80 days left, key proven",
-            "warning c.example, d.example: P-256, 3 days left, key proven",
-            "        warning: it expires soon",
-            &chain("CN=R11"),
-            "warning e.example",
-            "        warning: there is no certificate yet: it will be ordered",
-            "warning 0.0.0.0:443 is in use now",
-            "warning acme.directory: connection refused",
-        ]
-        .join("\n");
-        assert_eq!(
-            warnings(&report),
-            [
-                "c.example, d.example: it expires soon",
-                "c.example, d.example: the file contains no intermediate certificates: \"CN=R11\"",
-                "acme.directory: connection refused",
-            ]
-        );
+        let report = r#"{"findings": [
+            {"kind": "expires-soon", "heading": "a, b", "message": "soon", "running": false},
+            {"kind": "order-pending", "heading": "c", "message": "none yet", "running": false},
+            {"kind": "address-in-use", "heading": null, "message": "in use", "running": false},
+            {"kind": "no-key", "heading": "d", "message": "no key", "running": true},
+            {"kind": "advice", "heading": null, "message": "refused", "running": false}
+        ]}"#;
+        assert_eq!(warnings(report).unwrap(), ["a, b: soon", "refused"]);
+        assert!(warnings("ok      a.example").is_err());
     }
 
     #[test]

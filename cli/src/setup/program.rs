@@ -79,21 +79,12 @@ pub(super) fn command(program: impl AsRef<OsStr>) -> Command {
 
 /// Runs a command to completion, and returns its standard output.
 pub(super) fn run(command: &mut Command, advice: &str) -> Result<String, CliError> {
-    run_accepting(command, advice, |_| false)
-}
-
-/// Like [`run`], but also accepts a failure for whose standard output `is_harmless` holds.
-pub(super) fn run_accepting(
-    command: &mut Command,
-    advice: &str,
-    is_harmless: fn(&str) -> bool,
-) -> Result<String, CliError> {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     let line = words.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ");
     let failed = |problem| CliError::setup(CliError::REFUSED, problem, advice);
     let output = command.output().map_err(|error| failed(format!("can't run {line}: {error}")))?;
     let text = String::from_utf8_lossy(&output.stdout);
-    if output.status.success() || is_harmless(&text) {
+    if output.status.success() {
         return Ok(text.into_owned());
     }
     let message = [output.stdout, output.stderr].concat();

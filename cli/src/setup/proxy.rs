@@ -13,7 +13,7 @@ use serde::Deserialize;
 use toml::{Table, Value};
 
 use super::answers::{Answers, Hosts, Source};
-use super::program::{command, has_systemd, run, run_accepting};
+use super::program::{command, has_systemd, run};
 use super::report::Report;
 use super::service::{PROXY_CONFIGURATION, Service, is_active};
 use super::{diagnostics, draft, files, handshake, ports};
@@ -405,10 +405,18 @@ fn run_check(
     advice: &str,
     report: &Report,
 ) -> Result<(), CliError> {
-    let mut check = command(&service.program);
-    check.args(["check", "--as", service.account.name, "--config"]).arg(file);
-    let output = run_accepting(&mut check, advice, diagnostics::has_only_failed_orders)?;
-    for warning in diagnostics::warnings(&output) {
+    let check = |format: &[&str]| {
+        let mut check = command(&service.program);
+        check.args(["check", "--allow-failed-orders", "--as", service.account.name]);
+        run(check.args(format).arg("--config").arg(file), advice)
+    };
+    // After a failure, the operator needs the report as text.
+    let output = check(&["--json"]).or_else(|_| check(&[]).and_then(|_| check(&["--json"])))?;
+    let warnings = diagnostics::warnings(&output).map_err(|error| {
+        let problem = format!("can't read the report of hsm-proxy check: {error}");
+        CliError::setup(CliError::REFUSED, problem, "install the same version of hsm and hsm-proxy")
+    })?;
+    for warning in warnings {
         report.warn(warning);
     }
     Ok(())

@@ -23,6 +23,7 @@ use crate::config::AcmeSettings;
 use crate::signing::CertificateKeys;
 pub(super) use caa::{CaaRecord, CaaSet, caa_records};
 pub(crate) use diagnosis::dns_warnings;
+pub(super) use diagnosis::update_method_warning;
 pub(crate) use helper::DnsHelper;
 pub(super) use helper::exposed_token;
 use query::{Canonical, Resolvers, Server, Zone};

@@ -1,12 +1,13 @@
 //! The state of ACME, as `hsm-proxy check` and `hsm-proxy certificates` report it.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::path::Path;
+use std::{fmt, io};
 
 use hsm_certs::StoredSite;
 use keycore_wire::{ListObjects, MAX_PAGE, ObjectFilter};
 use rustix::fs::{Access, access};
+use serde::Serialize;
 use time::OffsetDateTime;
 
 use super::account_key::AccountKey;
@@ -33,13 +34,50 @@ const MAX_PAGES: usize = 64;
 /// Maximum number of failed orders of the cluster's sites to report.
 const MAX_FAILURES: usize = 20;
 
-/// Returns one line for each problem of the sites that may prevent issuance. Blocks.
+/// The next renewal of a certificate.
+#[derive(Clone, Serialize)]
+#[serde(tag = "state", rename_all = "kebab-case")]
+pub(crate) enum Renewal {
+    /// The proxy does not order it.
+    Manual,
+    Due,
+    /// `at` is in Unix time, and approximate: the CA may suggest another time.
+    Scheduled {
+        at: i64,
+    },
+    Failing {
+        reason: String,
+    },
+}
+
+impl Renewal {
+    pub(crate) fn new(chain: Option<&Chain>, failure: Option<String>) -> Self {
+        let time = chain.map(|chain| default_renewal_time(chain, 0.5));
+        match (failure, time.filter(|time| *time > OffsetDateTime::now_utc())) {
+            (Some(reason), _) => Self::Failing { reason },
+            (None, Some(time)) => Self::Scheduled { at: time.unix_timestamp() },
+            (None, None) => Self::Due,
+        }
+    }
+}
+
+impl fmt::Display for Renewal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Manual => f.write_str("manual"),
+            Self::Due => f.write_str("due"),
+            Self::Scheduled { at } => {
+                let time = OffsetDateTime::UNIX_EPOCH + time::Duration::seconds(*at);
+                write!(f, "about {}", time.date())
+            }
+            Self::Failing { reason } => write!(f, "failing: {reason}"),
+        }
+    }
+}
+
+/// Returns one line for each setting of the sites that may prevent issuance.
 pub(super) fn site_warnings(config: &Config) -> Vec<String> {
-    let sites = config.acme_sites();
-    let mut warnings = Vec::from_iter(sites.first().and_then(|_| storage_problem(&config.acme)));
-    warnings.extend(sites.iter().filter_map(|site| last_failure(&config.acme, site)));
-    warnings.extend(config.sites.iter().filter_map(|site| unreachable_stream(config, site)));
-    warnings
+    config.sites.iter().filter_map(|site| unreachable_stream(config, site)).collect()
 }
 
 /// The same for the CA with these `settings`, which may lack a setting or be unreachable. Also
@@ -121,6 +159,15 @@ pub(crate) fn last_failure(defaults: &AcmeSettings, site: &SiteSettings) -> Opti
     Some(failure_warning(site.name(), &failure_of(stored_progress(defaults, site)?)?))
 }
 
+/// Returns a finding for each site with `cert = "acme"` whose last order has failed. Blocks.
+pub(crate) fn failed_orders(config: &Config) -> Vec<Finding> {
+    let sites = config.acme_sites();
+    let failed = sites.iter().filter_map(|site| {
+        Some(Finding::failed_order(site.name(), &failure_of(stored_progress(&config.acme, site)?)?))
+    });
+    failed.collect()
+}
+
 fn stored_progress(defaults: &AcmeSettings, site: &SiteSettings) -> Option<Progress> {
     let order_params = OrderParams::new(&site.acme.apply(defaults), &site.host);
     let files = SiteFiles { certificate: defaults.certificate_file(site) };
@@ -133,23 +180,13 @@ fn failure_of(Progress { failure, failures, .. }: Progress) -> Option<String> {
 }
 
 /// Describes the next order of a site with `cert = "acme"`. Blocks.
-pub(crate) fn site_renewal(defaults: &AcmeSettings, site: &SiteSettings) -> String {
+pub(crate) fn site_renewal(defaults: &AcmeSettings, site: &SiteSettings) -> Renewal {
     let progress = stored_progress(defaults, site).unwrap_or_default();
     let file = defaults.certificate_file(site);
     let chain = Chain::load(&file).ok().filter(|_| !is_revoked(&file));
     let is_current = |chain: &Chain| site.host.iter().all(|it| chain.covers(&it.to_certified()));
     let chain = chain.filter(|chain| is_current(chain) && !progress.is_forced);
-    renewal_text(chain.as_ref(), failure_of(progress))
-}
-
-/// Describes when `chain` is renewed. The date is approximate: the CA may suggest another one.
-pub(crate) fn renewal_text(chain: Option<&Chain>, failure: Option<String>) -> String {
-    let time = chain.map(|chain| default_renewal_time(chain, 0.5));
-    match (failure, time.filter(|time| *time > OffsetDateTime::now_utc())) {
-        (Some(failure), _) => format!("failing: {failure}"),
-        (None, Some(time)) => format!("about {}", time.date()),
-        (None, None) => "due".to_owned(),
-    }
+    Renewal::new(chain.as_ref(), failure_of(progress))
 }
 
 /// Returns warnings about the failed orders of the sites stored in the cluster. Blocks.

@@ -17,6 +17,9 @@ const MAX_PER_SOURCE: usize = 1_000;
 /// The number of consecutive samples after which a finding is logged.
 const MIN_LOGGED_SAMPLES: u8 = 3;
 
+/// The number of samples for which a site's failed response is reported if no success follows.
+const FAILURE_SAMPLES: u8 = 20;
+
 /// Maximum number of log lines per sample, for new and for resolved findings each.
 const MAX_LOG_LINES: usize = 20;
 
@@ -46,8 +49,8 @@ pub(super) struct Monitor {
 struct Traffic {
     responses: u64,
     failures: u64,
-    /// Whether all responses failed in the last sample that had any.
-    is_failing: bool,
+    /// The samples for which the site is still reported, because its last responses all failed.
+    samples_left: u8,
 }
 
 impl Findings {
@@ -68,6 +71,11 @@ impl Findings {
 
 impl Collector for Findings {
     fn write(&self, page: &mut Page) {
+        let mut family = page.gauge("hsm_proxy_critical_findings", "Critical findings, by kind.");
+        for kind in Kind::ALL {
+            let critical = self.0.iter().filter(|it| it.severity == Severity::Critical);
+            family.series(&[("kind", kind.label())], critical.filter(|it| it.kind == kind).count());
+        }
         let mut family = page.gauge("hsm_proxy_findings", "Current findings, by kind.");
         for kind in Kind::ALL {
             family.series(
@@ -109,9 +117,14 @@ impl Monitor {
             });
             let new_failures = failures.saturating_sub(last.failures);
             let has_success = responses.saturating_sub(last.responses) > new_failures;
-            let is_failing = !has_success && (last.is_failing || new_failures > 0);
-            self.traffic.insert(site, Traffic { responses, failures, is_failing });
+            let samples_left = match new_failures {
+                _ if has_success => 0,
+                0 => last.samples_left.saturating_sub(1),
+                _ => FAILURE_SAMPLES,
+            };
+            self.traffic.insert(site, Traffic { responses, failures, samples_left });
         });
+        generation.access_logs().iter().for_each(|log| log.retry());
         // A probe logs its own failure.
         let failure = obstacle(engines, generation);
         self.log_changes(self.service_findings(failure, metrics, engines, generation));
@@ -139,7 +152,7 @@ impl Monitor {
             }));
         }
         let failing = self.traffic.iter().filter(|(name, traffic)| {
-            traffic.is_failing
+            traffic.samples_left > 0
                 && generation.sites.named(name).is_some_and(|it| !is_upstream_down(it))
         });
         all.extend(failing.take(MAX_PER_SOURCE).map(|(site, _)| {
@@ -154,6 +167,8 @@ impl Monitor {
         let shortages = metrics.shortages.findings().into_iter();
         all.extend(shortages.filter(|it| it.kind != Kind::Overload || is_ready(&engines.signers)));
         all.extend(metrics.control.findings());
+        all.extend(generation.access_logs().iter().filter_map(|log| log.finding()));
+        all.extend(generation.findings.iter().take(MAX_PER_SOURCE).cloned());
         all.extend(metrics.reloads.is_behind().then(|| {
             let cause = "the last reload failed, or some settings need a restart";
             Finding::warning(Kind::ConfigBehind, "configuration", cause)

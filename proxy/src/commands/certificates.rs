@@ -8,9 +8,11 @@ use std::sync::Arc;
 
 use hsm_certs::StoredSite;
 use keycore_wire::{ObjectFilter, SpkiSha256};
+use serde_json::{Value, json};
+use time::OffsetDateTime;
 
 use super::service::Service;
-use crate::acme;
+use crate::acme::{self, Renewal};
 use crate::certs::chain::{Chain, ChainError, issuer_name};
 use crate::certs::directory::host_from_file_name;
 use crate::certs::files::pem_files;
@@ -21,25 +23,48 @@ use crate::process::control::Store;
 use crate::signing::engine_keys::EngineKeys;
 use crate::signing::keys::KeySource;
 
-/// The renewal of a certificate that the proxy does not order.
-const MANUAL: &str = "manual";
+#[derive(Debug, clap::Args)]
+pub(super) struct Options {
+    #[command(flatten)]
+    service: Service,
+    /// Print the listing as JSON; see docs/monitoring.md.
+    #[arg(long)]
+    json: bool,
+}
 
 /// The rows of the listing, and the certificates that can't be read.
+#[derive(Default)]
 struct Listing {
-    rows: Vec<[String; 6]>,
+    rows: Vec<Row>,
     /// The index of each row that has a certificate, and its key.
     keys: Vec<(usize, SpkiSha256)>,
     errors: Vec<String>,
 }
 
+struct Row {
+    site: String,
+    issuer: Option<String>,
+    expires: Option<OffsetDateTime>,
+    key: Key,
+    /// The file, or `cluster`.
+    source: Option<String>,
+    renewal: Renewal,
+}
+
+enum Key {
+    NoCertificate,
+    NoEngine,
+    Missing,
+    Found(String),
+}
+
 /// Prints the listing. An error is a usage error.
-pub(super) fn run(service: &Service) -> Result<ExitCode, Box<dyn Error>> {
-    let config = service.enter()?.load()?;
+pub(super) fn run(options: &Options) -> Result<ExitCode, Box<dyn Error>> {
+    let config = options.service.enter()?.load()?;
     let config = Store::combine(&config).unwrap_or(Ok(config))?;
     let keys = EngineKeys::from_settings(&config.hsm, config.timeouts.sign)?;
     let ordered = SharedResources::new(Arc::new(keys.share()))?.acme_certificates(&config);
-    let header = ["SITE", "ISSUER", "EXPIRES", "KEY", "CERTIFICATE", "RENEWAL"].map(str::to_owned);
-    let mut listing = Listing { rows: vec![header], keys: Vec::new(), errors: Vec::new() };
+    let mut listing = Listing::default();
     for site in &config.sites {
         if let Some(certificates) = ordered.get(site.name()) {
             listing.add_ordered(&config, site, certificates.in_use().map(|(path, _)| path));
@@ -47,7 +72,7 @@ pub(super) fn run(service: &Service) -> Result<ExitCode, Box<dyn Error>> {
             listing.add_directory(directory);
         } else {
             for path in config.certificate_files(site) {
-                listing.add_file(site.name(), &path, MANUAL);
+                listing.add_file(site.name(), &path, &Renewal::Manual);
                 let Ok(chain) = Chain::load(&path) else { continue };
                 let problems = uncovered_site_hosts(chain.names(), site).into_iter();
                 listing.errors.extend(problems.map(|it| format!("{}: {it}", path.display())));
@@ -58,8 +83,14 @@ pub(super) fn run(service: &Service) -> Result<ExitCode, Box<dyn Error>> {
         listing.add_cluster(&keys);
     }
     listing.add_labels(&keys);
+    let text = if options.json {
+        let rows: Vec<_> = listing.rows.iter().map(Row::to_json).collect();
+        format!("{}\n", json!({ "certificates": rows, "errors": listing.errors }))
+    } else {
+        listing.table()
+    };
     // If a write fails, the exit code still gives the result.
-    let _ = write!(std::io::stdout(), "{}", listing.table());
+    let _ = write!(std::io::stdout(), "{text}");
     for error in &listing.errors {
         keycore_service::log::print_error(format_args!("hsm-proxy: {error}"));
     }
@@ -82,7 +113,7 @@ impl Listing {
                 Err(error @ ChainError::Unreadable { .. }) if !is_missing(&error) => {
                     self.errors.push(format!("{}: {error}", site.name()));
                 }
-                _ => self.add(site.name(), None, "none yet", &renewal),
+                _ => self.add(site.name(), None, None, &renewal),
             }
         }
     }
@@ -94,7 +125,7 @@ impl Listing {
         });
         for path in files {
             if let Some(host) = path.file_name().and_then(|it| host_from_file_name(it.to_str()?)) {
-                self.add_file(host.as_str(), &path, MANUAL);
+                self.add_file(host.as_str(), &path, &Renewal::Manual);
             }
         }
     }
@@ -108,29 +139,43 @@ impl Listing {
                     let certificates = chain.into_iter().map(Into::into).collect();
                     Chain::from_der(certificates, Path::new(name)).ok()
                 });
-                let renewal = site.renewal.map(|it| {
-                    acme::renewal_text(chain.as_ref().filter(|_| !it.is_forced), it.failure)
-                });
-                self.add(name, chain.as_ref(), "cluster", renewal.as_deref().unwrap_or(MANUAL));
+                let renewal = site
+                    .renewal
+                    .map(|it| Renewal::new(chain.as_ref().filter(|_| !it.is_forced), it.failure));
+                self.add(
+                    name,
+                    chain.as_ref(),
+                    Some("cluster".to_owned()),
+                    &renewal.unwrap_or(Renewal::Manual),
+                );
             }
         });
         self.errors.extend(listed.err().map(|it| format!("can't list the cluster's sites: {it}")));
     }
 
-    fn add_file(&mut self, site: &str, path: &Path, renewal: &str) {
+    fn add_file(&mut self, site: &str, path: &Path, renewal: &Renewal) {
         match Chain::load(path) {
-            Ok(chain) => self.add(site, Some(&chain), &path.display().to_string(), renewal),
+            Ok(chain) => self.add(site, Some(&chain), Some(path.display().to_string()), renewal),
             Err(error) => self.errors.push(format!("{site}: {error}")),
         }
     }
 
-    fn add(&mut self, site: &str, chain: Option<&Chain>, source: &str, renewal: &str) {
-        let issuer = chain.and_then(|it| issuer_name(it.leaf())).unwrap_or_else(|| "-".to_owned());
-        let expires =
-            chain.map_or_else(|| "-".to_owned(), |it| it.first_expiry().date().to_string());
+    fn add(
+        &mut self,
+        site: &str,
+        chain: Option<&Chain>,
+        source: Option<String>,
+        renewal: &Renewal,
+    ) {
         self.keys.extend(chain.map(|chain| (self.rows.len(), chain.spki_sha256())));
-        let row = [site, &issuer, &expires, "-", source, renewal];
-        self.rows.push(row.map(|cell| cell.replace(keycore_files::is_unprintable, " ")));
+        self.rows.push(Row {
+            site: site.to_owned(),
+            issuer: chain.and_then(|it| issuer_name(it.leaf())),
+            expires: chain.map(Chain::first_expiry),
+            key: Key::NoCertificate,
+            source,
+            renewal: renewal.clone(),
+        });
     }
 
     /// Fills in the keys' labels. The rest of the listing needs no engine.
@@ -138,24 +183,57 @@ impl Listing {
         let keys: Vec<_> = self.keys.iter().map(|(_, key)| *key).collect();
         let mut found = source.labelled_fates(&keys).into_iter();
         for (row, _) in &self.keys {
-            let [_, _, _, key, ..] = &mut self.rows[*row];
-            *key = match found.next() {
-                Some((_, Some(label))) => {
-                    label.as_str().replace(keycore_files::is_unprintable, " ")
-                }
-                Some((_, None)) => "(missing)".to_owned(),
-                None => "(no engine)".to_owned(),
+            self.rows[*row].key = match found.next() {
+                Some((_, Some(label))) => Key::Found(label.as_str().to_owned()),
+                Some((_, None)) => Key::Missing,
+                None => Key::NoEngine,
             };
         }
     }
 
     fn table(&self) -> String {
-        let width = |column: usize| self.rows.iter().map(|row| row[column].chars().count()).max();
+        let header = ["SITE", "ISSUER", "EXPIRES", "KEY", "CERTIFICATE", "RENEWAL"];
+        let mut rows = vec![header.map(str::to_owned)];
+        rows.extend(self.rows.iter().map(Row::cells));
+        let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
         let [a, b, c, d, e] = [0, 1, 2, 3, 4].map(|column| width(column).unwrap_or(0));
         let line = |[site, issuer, expires, key, source, renewal]: &[String; 6]| {
             format!("{site:a$}  {issuer:b$}  {expires:c$}  {key:d$}  {source:e$}  {renewal}\n")
         };
-        self.rows.iter().map(line).collect()
+        rows.iter().map(line).collect()
+    }
+}
+
+impl Row {
+    fn cells(&self) -> [String; 6] {
+        let issuer = self.issuer.as_deref().unwrap_or("-");
+        let expires = self.expires.map_or_else(|| "-".to_owned(), |it| it.date().to_string());
+        let key = match &self.key {
+            Key::NoCertificate => "-",
+            Key::NoEngine => "(no engine)",
+            Key::Missing => "(missing)",
+            Key::Found(label) => label,
+        };
+        let source = self.source.as_deref().unwrap_or("none yet");
+        [self.site.as_str(), issuer, &expires, key, source, &self.renewal.to_string()]
+            .map(|cell| cell.replace(keycore_files::is_unprintable, " "))
+    }
+
+    fn to_json(&self) -> Value {
+        let (label, is_found) = match &self.key {
+            Key::Found(label) => (Some(label), Some(true)),
+            Key::Missing => (None, Some(false)),
+            Key::NoCertificate | Key::NoEngine => (None, None),
+        };
+        json!({
+            "site": self.site,
+            "issuer": self.issuer,
+            "expires": self.expires.map(OffsetDateTime::unix_timestamp),
+            "key": label,
+            "key-found": is_found,
+            "certificate": self.source,
+            "renewal": self.renewal,
+        })
     }
 }
 

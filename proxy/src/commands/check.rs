@@ -7,24 +7,28 @@ mod devices;
 mod directory;
 mod environment;
 mod expiry;
+mod outcome;
 mod ports;
+mod report;
+mod running;
 mod start;
 
 use std::collections::HashSet;
-use std::fmt;
-use std::path::{Path, PathBuf};
+use std::error::Error;
+use std::iter::successors;
+use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use keycore_service::proxy_output::{SITE_ERROR, SITE_WARNING, WARNING};
 use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 
 use crate::certs::chain::{Chain, parse};
-use crate::certs::health::{KeyState, Problem, key_type_problem, uncovered_site_hosts};
+use crate::certs::health::{KeyState, KnownKeys, key_type_problem, uncovered_site_hosts};
 use crate::certs::ocsp;
 use crate::config::{Config, HostPattern, SiteSettings, UpstreamSettings};
 use crate::file_loader::FileLoader;
+use crate::finding::{Finding, Kind};
 use crate::observe::traces::Exporter;
 use crate::signing::Side;
 use crate::signing::engine_keys::EngineKeys;
@@ -33,67 +37,80 @@ use crate::signing::keys::{KeyFate, KeySource};
 use crate::sites::policy::TlsPolicy;
 use crate::{acme, file_io, files, spool};
 use acme_sites::AcmeSites;
+use outcome::{Entry, Rule, Section};
+
+pub(crate) use outcome::Outcome;
+pub use report::{Report, SiteReport};
+
+/// The subject of the findings that have no more specific one.
+const CONFIGURATION: &str = "configuration";
 
 const NO_SITES: &str = "no [[site]] is configured: every client will be refused";
-
-/// The results for all sites, in the configuration's order.
-#[derive(Debug, Clone)]
-pub struct Report {
-    /// One report per certificate of each `[[site]]`, followed by one per `client-cert` of an
-    /// `[[upstream]]`, one per device of the engines, one for `[traces]` if its files are unusable,
-    /// one for `[control]`, one for any other errors that would keep the proxy or a site from
-    /// starting, and one for CAA records that exclude the ACME account.
-    pub sites: Vec<SiteReport>,
-    /// Warnings that belong to no site, such as unreachable upstreams and world-writable files.
-    pub warnings: Vec<String>,
-}
-
-/// The result for one certificate.
-#[derive(Debug, Clone, Default)]
-pub struct SiteReport {
-    /// The site's hosts, comma-separated, or the name of the upstream or the device.
-    pub hosts: String,
-    /// The certificate's file, if the site has more than one.
-    pub file: Option<PathBuf>,
-    /// The key's algorithm, or a device's description; empty if no certificate could be read.
-    pub key: String,
-    /// Whole days until the certificate or its issuer expires, or its key is deleted.
-    pub days_left: Option<i64>,
-    /// Duration of the test signature. For the first site, this includes connecting and logging in.
-    pub proof: Option<Duration>,
-    /// Problems that prevent the site from working, one line each.
-    pub errors: Vec<String>,
-    /// Problems that need attention but don't prevent the site from working.
-    pub warnings: Vec<String>,
-}
 
 /// Checks the configuration, which was loaded from `file`.
 ///
 /// For every site certificate and upstream client certificate, this checks the chain, names and
 /// expiry, and verifies a test signature made by an engine. It also connects to each upstream and
 /// to the ACME CA, runs the health checks, tests the DNS-01 settings and the CAA records, and
-/// checks file permissions.
+/// checks file permissions. The findings of a proxy that runs at `admin-listen` become warnings.
 pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTime) -> Report {
-    check_with_notes(config, file, keys, now).0
+    check_all(config, file, keys, now).to_report()
 }
 
-/// Like [`check`], and also returns the notes, for which the released [`Report`] has no field.
-pub(crate) fn check_with_notes(
+/// Like [`check`], but returns the findings.
+pub(crate) fn check_all(
     config: &Config,
     file: &Path,
     keys: &EngineKeys,
     now: OffsetDateTime,
-) -> (Report, Vec<String>) {
-    let mut start_errors = start::load_errors(config, keys);
+) -> Outcome {
+    let mut outcome = Outcome::default();
+    let mut load_errors = start::load_errors(config, keys);
     if file_io::is_any_hanging() {
         // The other checks have no timeouts.
-        start_errors.push("a file does not respond, so the other checks were skipped".to_owned());
-        let sites = error_report("start", start_errors).into_iter().collect();
+        let skipped = cant_start("a file does not respond, so the other checks were skipped");
+        outcome.fail("start", load_errors.iter().map(cant_start).chain([skipped]));
         let warnings = files::root_warnings(config, &files::ExposedFiles::new(config));
-        return (Report { sites, warnings }, Vec::new());
+        outcome.warn(Rule::Advice, CONFIGURATION, warnings);
+        return outcome;
     }
     let engines = Some(keys).filter(|_| config.needs_engines());
-    let of_engines = engines.map(EngineKeys::query_findings).unwrap_or_default().into_iter();
+    let mut of_engines = engines.map(EngineKeys::query_findings).unwrap_or_default();
+    outcome.sections = sections(config, keys, now);
+    // After the test signatures, this reuses their session.
+    match engines.map(EngineKeys::query_stores) {
+        Some(Ok(findings)) => of_engines.extend(findings),
+        // Without a certificate, no test signature has tried the login.
+        Some(Err(refusal))
+            if config.sites.iter().any(SiteSettings::has_tls)
+                && outcome.entries().all(|it| it.kind != Rule::KeyUnproven) =>
+        {
+            let message = format!("{refusal}: see `user` and `password-file` in [hsm], and --as");
+            outcome.fail("[hsm]", [Entry::error(Kind::LoginFailing, "[hsm]", message)]);
+        }
+        _ => {}
+    }
+    let reported: HashSet<_> =
+        outcome.entries().filter(|it| it.is_error).map(|it| &it.message).collect();
+    load_errors.retain(|error| {
+        let mut causes = successors(Some::<&dyn Error>(error), |&it| it.source());
+        !causes.any(|cause| reported.contains(&cause.to_string()))
+    });
+    let (errors, warnings): (Vec<_>, _) =
+        start::check(config, file).entries.into_iter().partition(|it| it.is_error);
+    outcome.fail("start", load_errors.iter().map(cant_start).chain(errors));
+    outcome.warn(Rule::Advice, CONFIGURATION, config.serves_nothing().then(|| NO_SITES.to_owned()));
+    outcome.warnings.extend(warnings);
+    add_environment(config, file, keys, of_engines, &mut outcome);
+    add_acme(config, keys, &mut outcome);
+    outcome.warnings.extend(check_syntax(config).warnings);
+    let mut seen = HashSet::new();
+    outcome.warnings.retain(|it| seen.insert(it.message.clone()));
+    running::add_findings(config, &mut outcome);
+    outcome
+}
+
+fn sections(config: &Config, keys: &EngineKeys, now: OffsetDateTime) -> Vec<Section> {
     let certificates = config.sites.iter().flat_map(|site| {
         let files = config.certificate_files(site).into_iter();
         files.map(move |path| (site, path))
@@ -110,83 +127,99 @@ pub(crate) fn check_with_notes(
         .filter_map(|upstream| Some((upstream, upstream.client_cert.as_ref()?)));
     let client_certs =
         client_certs.map(|(upstream, path)| check_client_cert(upstream, path, keys, now));
-    let plain = config.sites.iter().filter(|site| !site.has_tls()).map(|site| SiteReport {
-        hosts: format!("{} (plain HTTP)", hosts(site)),
-        ..SiteReport::default()
+    let plain = config.sites.iter().filter(|site| !site.has_tls()).map(site_section);
+    let plain = plain.map(|it| Section { hosts: format!("{} (plain HTTP)", it.hosts), ..it });
+    let devices = if config.needs_engines() { keys.query_devices() } else { Vec::new() };
+    let traces = Exporter::check(&config.traces).err().map(|error| {
+        let mut report = Section::new("[traces]");
+        report.warn(Kind::UnusableFile, error.to_string());
+        report
     });
-    let devices = devices::reports(&engines.map(EngineKeys::query_devices).unwrap_or_default());
-    let traces = Exporter::check(&config.traces).err().map(|error| SiteReport {
-        hosts: "[traces]".to_owned(),
-        warnings: vec![error.to_string()],
-        ..SiteReport::default()
-    });
-    let mut sites: Vec<SiteReport> = sites
+    sites
         .chain(directories)
         .chain(plain)
         .chain(client_certs)
-        .chain(devices)
+        .chain(devices::reports(&devices))
         .chain(traces)
         .chain(control::report(config))
-        .collect();
-    sites.extend(expiry::reports(config, now));
-    let start_warnings = start::check(config, file, &mut start_errors);
-    // Skip errors that only add a prefix like `site a.example: ` to one in a site's report.
-    let reported: HashSet<_> = sites.iter().flat_map(|it| &it.errors).map(String::as_str).collect();
-    start_errors.retain(|error| {
-        let mut causes = error.match_indices(": ").map(|(index, _)| &error[index + 2..]);
-        !reported.contains(error.as_str()) && !causes.any(|cause| reported.contains(cause))
-    });
-    sites.extend(error_report("start", start_errors));
+        .chain(expiry::reports(config, now))
+        .collect()
+}
+
+fn add_environment(
+    config: &Config,
+    file: &Path,
+    keys: &EngineKeys,
+    of_engines: Vec<Finding>,
+    outcome: &mut Outcome,
+) {
+    let mounts = keycore_service::BindMounts::open().and_then(|mut mounts| mounts.warning());
+    outcome.warn(Rule::Advice, CONFIGURATION, mounts);
+    outcome.add(of_engines);
+    outcome.add(files::RequiredRoots::new(config).problems().map(|(site, it)| it.finding(site)));
+    outcome.warn(Rule::Advice, CONFIGURATION, environment::loose_permissions(config, file));
+    let upstreams = environment::unreachable_upstreams(config, |path| load_client_cert(path, keys));
+    outcome.warnings.extend(upstreams);
+    let roots = files::root_warnings(config, &files::ExposedFiles::new(config));
+    outcome.warn(Rule::Advice, CONFIGURATION, roots);
+    outcome.warn(Kind::UnusableFile, CONFIGURATION, spool::directory_warning(config));
+    outcome.warn(Rule::Advice, "[traces]", Exporter::warning(&config.traces));
+}
+
+fn add_acme(config: &Config, keys: &EngineKeys, outcome: &mut Outcome) {
+    let storage = config.acme_sites().first().and_then(|_| acme::storage_problem(&config.acme));
+    outcome.warn(Kind::RenewalFailing, "[acme]", storage);
+    let failed = |it: Finding| Entry::new(&it, format_args!("acme: {}: {}", it.subject, it.cause));
+    outcome.warnings.extend(acme::failed_orders(config).into_iter().map(failed));
     let account = acme::inspect(config, keys);
-    sites.extend(error_report("CAA", account.errors));
-    let no_sites = config.serves_nothing().then(|| NO_SITES.to_owned());
-    let roots = files::RequiredRoots::new(config);
-    let findings = of_engines.chain(roots.problems().map(|(site, it)| it.finding(site)));
-    let mut seen = HashSet::new();
-    let warnings = no_sites
-        .into_iter()
-        .chain(start_warnings)
-        .chain(keycore_service::BindMounts::open().and_then(|mut mounts| mounts.warning()))
-        .chain(findings.map(|finding| format!("{}: {finding}", finding.subject)))
-        .chain(environment::loose_permissions(config, file))
-        .chain(environment::unreachable_upstreams(config, |path| load_client_cert(path, keys)))
-        .chain(files::root_warnings(config, &files::ExposedFiles::new(config)))
-        .chain(spool::directory_warning(config))
-        .chain(Exporter::warning(&config.traces))
-        .chain(account.warnings)
-        .chain(acme::cluster_warnings(config, keys))
-        .chain(keys.certificate_keys().iter().flat_map(|keys| acme::key_warnings(config, &**keys)))
-        .chain(keys.certificate_keys().iter().flat_map(|keys| acme::dns_warnings(config, keys)))
-        .chain(config.warnings())
-        .filter(|warning| seen.insert(warning.clone()))
-        .collect();
-    (Report { sites, warnings }, account.notes)
+    let excluded = account.errors.iter().map(|(name, it)| Entry::new(it, format!("{name}: {it}")));
+    outcome.fail("CAA", excluded);
+    outcome.warn(Rule::Advice, "[acme]", account.warnings);
+    outcome.add(account.caa_warnings);
+    outcome.notes = account.notes;
+    outcome.warn(Kind::RenewalFailing, "[acme]", acme::cluster_warnings(config, keys));
+    if let Some(keys) = keys.certificate_keys() {
+        outcome.warn(Rule::Advice, "[acme]", acme::key_warnings(config, &*keys));
+        outcome.warn(Kind::RenewalFailing, "[acme]", acme::dns_warnings(config, &keys));
+    }
 }
 
 /// Removes the warning about files that only root may read, for a proxy that runs as this user.
-pub(crate) fn accept_own_user(report: &mut Report, config: &Config, file: &Path) {
-    let about_root = Vec::from_iter(environment::root_only_files(config, file));
-    report.warnings.retain(|warning| !about_root.contains(warning));
+pub(crate) fn accept_own_user(outcome: &mut Outcome, config: &Config, file: &Path) {
+    let about_root = environment::root_only_files(config, file);
+    outcome.warnings.retain(|it| about_root.as_ref() != Some(&it.message));
+}
+
+/// Returns the warnings that need nothing but the configuration.
+pub(crate) fn check_syntax(config: &Config) -> Outcome {
+    let unprotected = config.ineffective_protections();
+    let entry = |warning: String| match unprotected.iter().find(|it| it.1 == warning) {
+        Some((site, _)) => Entry::warning(Kind::Unprotected, site, warning),
+        None => Entry::warning(Rule::Advice, CONFIGURATION, warning),
+    };
+    Outcome { warnings: config.warnings().into_iter().map(entry).collect(), ..Outcome::default() }
 }
 
 /// Checks that the running proxy could apply all of the configuration. Contacts nobody.
-pub(crate) fn check_reload(config: &Config, keys: &EngineKeys) -> Report {
-    let mut errors = start::load_errors(config, keys);
-    errors.extend(config.serves_nothing().then(|| NO_SITES.to_owned()));
-    errors.extend(control::conflict(config));
-    start::addresses(config, start::Occasion::Reload, &mut errors, &mut Vec::new());
-    Report { sites: error_report("reload", errors).into_iter().collect(), warnings: Vec::new() }
+pub(crate) fn check_reload(config: &Config, keys: &EngineKeys) -> Outcome {
+    let mut report = Section::new(CONFIGURATION);
+    report.entries.extend(start::load_errors(config, keys).iter().map(cant_start));
+    report.entries.extend(config.serves_nothing().then_some(NO_SITES).map(cant_start));
+    report.entries.extend(control::conflict(config).map(cant_start));
+    start::addresses(config, start::Occasion::Reload, &mut report);
+    let mut outcome = Outcome::default();
+    outcome.fail("reload", report.entries.into_iter().filter(|it| it.is_error));
+    outcome
 }
 
-fn error_report(name: &str, errors: Vec<String>) -> Option<SiteReport> {
-    let hosts = name.to_owned();
-    (!errors.is_empty()).then(|| SiteReport { hosts, errors, ..SiteReport::default() })
+fn cant_start(error: impl std::fmt::Display) -> Entry {
+    Entry::error(Rule::CantStart, CONFIGURATION, error)
 }
 
-fn hosts(site: &SiteSettings) -> String {
+fn site_section(site: &SiteSettings) -> Section {
     let others = site.host.iter().skip(1).map(HostPattern::as_str);
     let hosts: Vec<_> = [site.name()].into_iter().chain(others).collect();
-    hosts.join(", ")
+    Section { hosts: hosts.join(", "), ..Section::new(site.name()) }
 }
 
 /// Checks the client certificate that the proxy presents to an upstream.
@@ -195,14 +228,14 @@ fn check_client_cert(
     path: &Path,
     keys: &EngineKeys,
     now: OffsetDateTime,
-) -> SiteReport {
+) -> Section {
     let hosts = format!("upstream {}", upstream.name);
-    let mut report = SiteReport { hosts, file: Some(path.to_owned()), ..SiteReport::default() };
+    let mut report = Section { file: Some(path.to_owned()), ..Section::new(hosts) };
     match Chain::load(path) {
         Ok(chain) => {
             check_chain(Side::Client, &chain, path, upstream.name.as_str(), keys, now, &mut report);
         }
-        Err(error) => report.errors.push(error.to_string()),
+        Err(error) => report.fail(Kind::UnusableFile, error),
     }
     report
 }
@@ -222,17 +255,17 @@ fn check_chain(
     name: &str,
     keys: &EngineKeys,
     now: OffsetDateTime,
-    report: &mut SiteReport,
+    report: &mut Section,
 ) {
     let mut state = KeyState::Unknown;
     match keys.key(chain.spki()) {
         Ok(key) => report.key = key.algorithm().to_string(),
-        Err(error) => report.errors.push(error.to_string()),
+        Err(error) => report.fail(Kind::NoKey, error),
     }
     let start = Instant::now();
     if !report.key.is_empty() && !chain.defects.is_leaf_misplaced {
-        match keys.prove(side, chain.spki(), name) {
-            Ok(()) => {
+        match KnownKeys::default().prove(keys, side, chain.spki(), chain.spki_sha256(), name) {
+            Ok(KeyState::Signs { .. }) => {
                 report.proof = Some(start.elapsed());
                 let until = match keys.fates(&[chain.spki_sha256()])[..] {
                     [KeyFate::Kept { retired_until }] => retired_until,
@@ -240,10 +273,8 @@ fn check_chain(
                 };
                 state = KeyState::Signs { until };
             }
-            Err(error) if error.is_key_error() => {
-                state = KeyState::Unusable(error.to_string().into());
-            }
-            Err(error) => report.errors.push(error.to_string()),
+            Ok(other) => state = other,
+            Err(error) => report.fail(Rule::KeyUnproven, error),
         }
     }
     let until = chain.validity().usable_until(&state).min(chain.first_expiry());
@@ -258,11 +289,11 @@ fn check_certificate(
     acme: &AcmeSites,
     keys: &EngineKeys,
     now: OffsetDateTime,
-) -> SiteReport {
+) -> Section {
     let file = (site.cert.files().len() > 1).then(|| path.to_owned());
-    let mut report = SiteReport { hosts: hosts(site), file, ..SiteReport::default() };
+    let mut report = Section { file, ..site_section(site) };
     if let Err(error) = TlsPolicy::from_settings(config, site, &FileLoader::default()) {
-        report.errors.push(error.to_string());
+        report.fail(Kind::UnusableFile, error);
     }
     let mut path = path;
     let mut loaded = Chain::load_for_site(path, config.is_cnsa2);
@@ -277,7 +308,7 @@ fn check_certificate(
     let chain = match loaded {
         Ok(chain) => chain,
         Err(error) => {
-            report.errors.push(error.to_string());
+            report.fail(Kind::UnusableFile, error);
             return report;
         }
     };
@@ -292,8 +323,13 @@ fn check_certificate(
         let algorithms = from_spki(chain.spki()).into_iter().chain(others);
         key_type_problem(algorithms).iter().for_each(|problem| report.add(problem));
     }
-    report.warnings.extend(ml_dsa_warning(config, site, &chain, path).map(str::to_owned));
+    if let Some(warning) = ml_dsa_warning(config, site, &chain, path) {
+        report.warn(Rule::Advice, warning);
+    }
     check_chain(Side::Server, &chain, path, site.name(), keys, now, &mut report);
+    if site.cert.is_acme() {
+        acme.mark_expiry(&mut report);
+    }
     report
 }
 
@@ -321,57 +357,6 @@ fn ml_dsa_warning(
         Some("prefer-ml-dsa has no effect: the site has no ML-DSA certificate")
     } else {
         None
-    }
-}
-
-impl SiteReport {
-    fn add(&mut self, problem: &Problem) {
-        let messages = if problem.is_error() { &mut self.errors } else { &mut self.warnings };
-        messages.push(problem.finding(&self.hosts).to_string());
-    }
-}
-
-impl Report {
-    /// Whether no errors were found.
-    pub fn is_good(&self) -> bool {
-        self.sites.iter().all(|site| site.errors.is_empty())
-    }
-}
-
-impl fmt::Display for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.sites.iter().try_for_each(|site| site.fmt(f))?;
-        self.warnings.iter().try_for_each(|warning| writeln!(f, "{WARNING}{warning}"))
-    }
-}
-
-/// One line, and an indented one for each problem.
-impl fmt::Display for SiteReport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let verdict = match (&self.errors[..], &self.warnings[..]) {
-            ([], []) => "ok",
-            ([], _) => WARNING,
-            _ => "FAILED",
-        };
-        write!(f, "{verdict:8}{}", self.hosts)?;
-        if let Some(file) = &self.file {
-            write!(f, ", {}", file.display())?;
-        }
-        if !self.key.is_empty() {
-            write!(f, ": {}", self.key)?;
-        }
-        if let Some(days) = self.days_left {
-            match u64::try_from(days) {
-                Ok(left) => write!(f, ", {left} days left")?,
-                Err(_) => write!(f, ", expired {} days ago", days.unsigned_abs())?,
-            }
-        }
-        if self.proof.is_some() {
-            f.write_str(", key proven")?;
-        }
-        writeln!(f)?;
-        self.errors.iter().try_for_each(|error| writeln!(f, "{SITE_ERROR}{error}"))?;
-        self.warnings.iter().try_for_each(|warning| writeln!(f, "{SITE_WARNING}{warning}"))
     }
 }
 

@@ -13,7 +13,7 @@ use crate::commands::dev::{self, DevError, DevOptions};
 use crate::commands::service::Service;
 use crate::commands::target::{Target, TargetError};
 use crate::commands::{
-    DEFAULT_CONFIG, acme, admin_client, certificates, check, drill, explain, renew, tips,
+    DEFAULT_CONFIG, accept, acme, admin_client, certificates, check, drill, explain, renew, tips,
 };
 use crate::config::{Config, UpstreamUrl};
 use crate::import::{self, ImportError};
@@ -62,7 +62,7 @@ enum Command {
     /// Changes nothing, and can run while the proxy is running. Warns about unreachable upstreams,
     /// certificates that expire soon, and files that other users can modify. Exits with 64 if the
     /// configuration is invalid, with 1 if a site would not work or the proxy would not start, and
-    /// with 0 if there are only warnings.
+    /// with 0 if there are only warnings. The findings of the running proxy are warnings.
     #[command(after_help = "Examples:
   hsm-proxy check
   hsm-proxy check --syntax-only --config new.toml")]
@@ -79,7 +79,7 @@ enum Command {
     /// List each site's certificate, with its issuer, its expiry and its next renewal.
     ///
     /// Exits with 64 if the configuration is invalid, and with 1 if a certificate can't be read.
-    Certificates(Service),
+    Certificates(certificates::Options),
     /// Show the site, the routes, the checks and the destination of a request.
     ///
     /// Reads the configuration and the files that it names, and opens no connection. Assumes that
@@ -93,6 +93,11 @@ enum Command {
     /// The current certificate is served meanwhile. Exits with 64 if the configuration is invalid,
     /// and with 1 unless every site has a new certificate.
     Renew(renew::Options),
+    /// Let the proxy serve a replacement certificate that it expects clients to refuse.
+    ///
+    /// Applies for 24 hours, to all sites with the same change. Exits with 64 if the configuration
+    /// is invalid, and with 1 if the proxy has refused no such change.
+    Accept(accept::Options),
     /// Show or restrict the ACME account, or revoke a certificate.
     ///
     /// Needs the engines and the CA, but no running proxy. Exits with 64 if the configuration or
@@ -141,24 +146,46 @@ struct Check {
     /// no engine, upstream or CA, and fails if there is no site. The systemd unit runs this.
     #[arg(long, conflicts_with = "syntax_only")]
     for_reload: bool,
+    /// Only warn if an ACME site's certificate is missing, expired or revoked, because the proxy
+    /// retries failed orders. All other errors still fail the check.
+    #[arg(long, conflicts_with_all = ["syntax_only", "for_reload"])]
+    allow_failed_orders: bool,
+    /// Print the findings as JSON; see docs/monitoring.md.
+    #[arg(long)]
+    json: bool,
 }
 
 impl Check {
     fn run(&self) -> ExitCode {
-        if !self.syntax_only {
-            return match self.service.enter() {
-                Ok(target) => run_check(target, self.for_reload),
-                Err(error) => fail(&error, EX_USAGE),
-            };
-        }
-        let config = match self.service.enter_offline().and_then(|mut target| target.read()) {
-            Ok((config, _)) => config,
-            Err(error) => return fail(&error, EX_USAGE),
+        let mut outcome = match self.collect() {
+            Ok(outcome) => outcome,
+            Err(error) => return fail(&*error, EX_USAGE),
         };
-        let report = check::Report { sites: Vec::new(), warnings: config.warnings() };
+        if self.allow_failed_orders {
+            outcome.allow_failed_orders();
+        }
+        let text = if self.json { outcome.to_json() } else { outcome.to_text() };
         // If the write fails, the exit code still gives the result.
-        let _ = write!(std::io::stdout(), "{report}");
-        ExitCode::SUCCESS
+        let _ = write!(std::io::stdout(), "{text}");
+        if outcome.is_good() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    }
+
+    fn collect(&self) -> Result<check::Outcome, Box<dyn std::error::Error>> {
+        if self.syntax_only {
+            return Ok(check::check_syntax(&self.service.enter_offline()?.read()?.0));
+        }
+        let mut target = self.service.enter()?;
+        let config = target.load()?;
+        let keys = EngineKeys::from_settings(&config.hsm, config.timeouts.sign)?;
+        if self.for_reload {
+            return Ok(check::check_reload(&config, &keys));
+        }
+        let mut outcome =
+            check::check_all(&config, &target.file(), &keys, OffsetDateTime::now_utc());
+        if let Target::Dev(instance) = &target {
+            check::accept_own_user(&mut outcome, &config, &instance.file());
+        }
+        Ok(outcome)
     }
 }
 
@@ -217,7 +244,7 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
     };
     start_logging(match arguments.command {
         Command::Dev(_) => dev::LOG_FILTER,
-        Command::Check(_) | Command::Drill(_) | Command::Renew(_) => "warn",
+        Command::Check(_) | Command::Drill(_) | Command::Renew(_) | Command::Accept(_) => "warn",
         Command::Acme(_)
         | Command::Ready(_)
         | Command::Explain(_)
@@ -235,12 +262,15 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
         Command::Check(check) => check.run(),
         Command::Reload(service) => run_reload(&service),
         Command::Ready(service) => run_ready(&service).unwrap_or_else(|error| fail(&*error, 1)),
-        Command::Certificates(service) => {
-            certificates::run(&service).unwrap_or_else(|error| fail(&*error, EX_USAGE))
+        Command::Certificates(options) => {
+            certificates::run(&options).unwrap_or_else(|error| fail(&*error, EX_USAGE))
         }
         Command::Explain(options) => explain::run(options)
             .map_or_else(|error| fail(&*error, EX_USAGE), |()| ExitCode::SUCCESS),
         Command::Drill(options) => run_drill(&options),
+        Command::Accept(options) => {
+            accept::run(&options).unwrap_or_else(|error| fail(&*error, EX_USAGE))
+        }
         Command::Renew(options) => {
             renew::run(&options).unwrap_or_else(|error| fail(&*error, EX_USAGE))
         }
@@ -331,25 +361,6 @@ fn run(file: &Path, control_id: Option<String>) -> ExitCode {
     }
 }
 
-fn run_check(mut target: Target, for_reload: bool) -> ExitCode {
-    let (config, keys) = match with_keys(target.load()) {
-        Ok(loaded) => loaded,
-        Err(code) => return code,
-    };
-    let (mut report, notes) = if for_reload {
-        (check::check_reload(&config, &keys), Vec::new())
-    } else {
-        check::check_with_notes(&config, &target.file(), &keys, OffsetDateTime::now_utc())
-    };
-    if let Target::Dev(instance) = &target {
-        check::accept_own_user(&mut report, &config, &instance.file());
-    }
-    let notes: String = notes.iter().flat_map(|note| ["note    ", note, "\n"]).collect();
-    // If the write fails, the exit code still gives the result.
-    let _ = write!(std::io::stdout(), "{report}{notes}");
-    if report.is_good() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
 fn run_drill(options: &drill::Options) -> ExitCode {
     let config = match options.selection.target().and_then(|mut target| target.load()) {
         Ok(config) => config,
@@ -384,7 +395,11 @@ fn run_drill(options: &drill::Options) -> ExitCode {
 }
 
 fn run_reload(service: &Service) -> ExitCode {
-    match service.enter().map(|target| request_reload(&target.reload_name())) {
+    match service.enter().map(|target| {
+        request_reload(&target.reload_name(), |warning| {
+            drop(writeln!(std::io::stderr(), "warning: {warning}"))
+        })
+    }) {
         Ok(Ok(())) => {
             // If the write fails, the exit code still gives the result.
             let _ = writeln!(std::io::stdout(), "the proxy uses the configuration");

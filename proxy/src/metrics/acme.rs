@@ -16,6 +16,7 @@ pub(crate) struct AcmeMetrics {
     sites: Mutex<BTreeMap<Box<str>, Orders>>,
     /// By the URL of the CA's directory.
     accounts: Mutex<BTreeMap<Box<str>, AccountState>>,
+    unmet_preconditions: Mutex<Vec<Finding>>,
 }
 
 #[derive(Default)]
@@ -82,7 +83,8 @@ impl AcmeMetrics {
         let revoked = revoked.map(|(site, _)| Finding::revoked(site));
         let accounts = self.accounts();
         let caa = accounts.values().flat_map(|it| &it.caa).take(limit).cloned();
-        failing.chain(revoked).chain(account).chain(caa).collect()
+        let unmet = self.unmet_preconditions.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        failing.chain(revoked).chain(account).chain(caa).chain(unmet).collect()
     }
 
     /// Ends a reported failure, because the site no longer needs a certificate.
@@ -110,6 +112,10 @@ impl AcmeMetrics {
 
     pub(crate) fn set_caa_findings(&self, directory: &str, findings: Vec<Finding>) {
         self.accounts().entry(directory.into()).or_default().caa = findings;
+    }
+
+    pub(crate) fn set_unmet_preconditions(&self, findings: Vec<Finding>) {
+        *self.unmet_preconditions.lock().unwrap_or_else(PoisonError::into_inner) = findings;
     }
 
     pub(crate) fn remove_account(&self, directory: &str) {

@@ -19,7 +19,7 @@ use std::time::Duration;
 use keycore_client::{Endpoint, Error, Identity, LoginFailure};
 use keycore_wire::{
     DeviceStatus, EngineHealth, EngineReport, KeyAlgorithm, KeyLabel, ListDevices, MAX_SITE,
-    MonitoringReport, SpkiSha256, StoreHealth, StoreStatus, TlsSign,
+    MonitoringReport, RefusalCode, SpkiSha256, StoreHealth, StoreStatus, TlsSign,
 };
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::{Signer, SigningKey};
@@ -67,8 +67,8 @@ impl EngineKeys {
         })
     }
 
-    /// Asks each engine for its problems, its warnings and the state of its store. Later test
-    /// signatures prefer the engines that can sign. Blocks.
+    /// Asks each engine for its problems and its warnings. Later test signatures prefer the engines
+    /// that can sign. Blocks.
     pub(crate) fn query_findings(&self) -> Vec<Finding> {
         let mut found: Vec<_> = self.query_health().filter_map(|(_, finding)| finding).collect();
         self.engines.try_last(found.iter().map(|finding| finding.subject.clone()).collect());
@@ -76,9 +76,27 @@ impl EngineKeys {
             let warning = |text| Finding::warning(Kind::EngineWarning, &engine, text);
             found.extend(report.warnings.into_iter().map(warning));
         }
-        let stores = self.engines.query_each(&StoreHealth);
-        found.extend(stores.iter().filter_map(|(engine, it)| findings::from_store(engine, it)));
         found
+    }
+
+    /// Asks each engine for the state of its store, which needs a login. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// The refusal of a wrong user or password.
+    pub(crate) fn query_stores(&self) -> Result<Vec<Finding>, Error> {
+        let mut found = Vec::new();
+        for (engine, reply) in self.engines.call_each(&StoreHealth, true) {
+            match reply {
+                Ok(status) => found.extend(findings::from_store(&engine, &status)),
+                Err(Error::Login(refusal)) if refusal.code == RefusalCode::BadCredentials => {
+                    return Err(Error::Login(refusal));
+                }
+                // `query_findings` reports an engine that does not answer.
+                Err(_) => {}
+            }
+        }
+        Ok(found)
     }
 
     /// Creates a key source for the user `identity` on these engines, without connecting yet.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hsm_certs::DnsName;
+use keycore_client::Error;
 use rustix::fs::{Access, access};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -30,7 +31,11 @@ pub(crate) fn dns_warnings(config: &Config, keys: &Arc<dyn CertificateKeys>) -> 
     let mut names = Vec::new();
     for site in config.sites.iter().filter(|site| config.may_order(site)) {
         let settings = site.acme.apply(&config.acme);
-        if let Some(warning) = update_method_warning(&settings, &**keys) {
+        let exposed = settings.dns_socket().and_then(|_| helper::exposed_token());
+        warnings.extend(exposed.map(|problem| format!("acme.dns-program: {problem}")));
+        let warning = update_method_warning(&settings, &**keys)
+            .unwrap_or_else(|error| Some(format!("acme.dns-tsig-key was not checked: {error}")));
+        if let Some(warning) = warning {
             warnings.insert(warning);
         } else if settings.can_update_dns() {
             let is_dns_01 = settings.challenge == ChallengeKind::Dns01;
@@ -58,20 +63,28 @@ pub(crate) fn dns_warnings(config: &Config, keys: &Arc<dyn CertificateKeys>) -> 
     warnings.into_iter().collect()
 }
 
-/// Returns a warning if the program can't be run, or the TSIG key can't sign.
-fn update_method_warning(settings: &AcmeSettings, keys: &dyn CertificateKeys) -> Option<String> {
+/// Returns a warning if the program can't be run, or the TSIG key can't sign. Fails if no engine
+/// could be asked.
+pub(in crate::acme) fn update_method_warning(
+    settings: &AcmeSettings,
+    keys: &dyn CertificateKeys,
+) -> Result<Option<String>, Error> {
     if let Some(socket) = settings.dns_socket() {
-        return helper::warning(socket);
+        return Ok(helper::warning(socket));
     }
     if let Some(path) = &settings.dns_program {
-        let error = access(path, Access::EXEC_OK).err()?;
-        return Some(format!("acme.dns-program: {} can't be run: {error}", path.display()));
+        let error = access(path, Access::EXEC_OK).err();
+        return Ok(
+            error.map(|it| format!("acme.dns-program: {} can't be run: {it}", path.display()))
+        );
     }
-    let label = settings.dns_tsig_key.as_ref()?;
+    let Some(label) = &settings.dns_tsig_key else { return Ok(None) };
     match keys.authenticate(label, settings.tsig_hash().hash(), UNUSED_VALUE.as_bytes()) {
-        Ok(Some(_)) => None,
-        Ok(None) => Some(update::missing_key(label)),
-        Err(error) => Some(format!("acme.dns-tsig-key: {label} can't sign updates: {error}")),
+        Ok(mac) => Ok(mac.is_none().then(|| update::missing_key(label))),
+        Err(error @ Error::Refused(_)) => {
+            Ok(Some(format!("acme.dns-tsig-key: {label} can't sign updates: {error}")))
+        }
+        Err(error) => Err(error),
     }
 }
 

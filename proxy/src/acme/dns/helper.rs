@@ -83,7 +83,7 @@ impl DnsHelper {
         })?;
         let mut line = Vec::new();
         BufReader::new((&stream).take(MAX_LINE_LEN)).read_until(b'\n', &mut line)?;
-        // `hsm-proxy check` only connects.
+        // A test of the socket only connects.
         if line.is_empty() {
             return Ok(ExitCode::SUCCESS);
         }
@@ -180,10 +180,10 @@ pub(super) async fn request(
     }
 }
 
-/// Returns a warning if the helper can't be reached, or does not protect its credentials.
+/// Returns a warning if the helper can't be reached.
 pub(super) fn warning(socket: &Path) -> Option<String> {
     let problem = UnixStream::connect(socket).err().map(|error| unreachable(socket, &error));
-    problem.or_else(exposed_token).map(|problem| format!("acme.dns-program: {problem}"))
+    problem.map(|problem| format!("acme.dns-program: {problem}"))
 }
 
 /// Describes credentials of the shipped unit to which a user other than root has access.

@@ -13,6 +13,7 @@ use crate::acme::dns::{CaaSet, caa_records, exposed_token};
 use crate::acme::error::{AcmeError, sanitize};
 use crate::acme::warnings::{config_warnings, is_public, site_warnings};
 use crate::config::{AcmeSettings, AcmeUrl, Config};
+use crate::finding::Finding;
 use crate::signing::keys::KeySource;
 
 const MAX_CONCURRENT_LOOKUPS: usize = 32;
@@ -27,7 +28,9 @@ const TOTAL_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(crate) struct Findings {
     /// The names whose CAA records prevent orders.
-    pub(crate) errors: Vec<String>,
+    pub(crate) errors: Vec<(DnsName, Finding)>,
+    /// The CAA records that may prevent orders.
+    pub(crate) caa_warnings: Vec<Finding>,
     pub(crate) warnings: Vec<String>,
     pub(crate) notes: Vec<String>,
 }
@@ -182,9 +185,9 @@ impl Inspection<'_> {
                 self.judge_foreign(name, source, set, findings);
             }
             (Some(finding), Verdict::Excluded(_)) => {
-                findings.errors.push(format!("{name}: {finding}"));
+                findings.errors.push((name.clone(), finding));
             }
-            (Some(finding), _) => findings.warnings.push(format!("{}: {finding}", finding.subject)),
+            (Some(finding), _) => findings.caa_warnings.push(finding),
             (None, Verdict::Open(reason)) => findings.notes.push(open(name, &reason, place)),
             (None, _) => {
                 let mut unmet: Vec<_> = self.dns_access.iter().map(String::as_str).collect();

@@ -1,47 +1,49 @@
 //! Reports the hosts of ACME sites that have no certificate of their own.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashSet};
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
 use keycore_service::proxy_output::{LAST_ORDER_FAILED, NO_CERTIFICATE_YET};
 
-use super::SiteReport;
+use super::{Entry, Rule, Section};
 use crate::acme;
 use crate::certs::chain::{Chain, ChainError};
 use crate::certs::health::{Problem, uncovered_site_hosts};
 use crate::certs::served::SiteCertificates;
 use crate::config::{Config, SiteSettings};
-use crate::finding::Finding;
+use crate::finding::{Finding, Kind};
 use crate::generation::SharedResources;
 use crate::signing::engine_keys::EngineKeys;
 
 /// The state in which the sites with `cert = "acme"` would start.
 pub(super) struct AcmeSites {
     certificates: BTreeMap<Box<str>, SiteCertificates>,
-    /// Why a certificate is not about to arrive, by its first name.
-    obstacles: HashMap<Box<str>, String>,
+    /// The first names of the certificates whose last order has failed.
+    failed: HashSet<Box<str>>,
+    is_unwritable: bool,
 }
 
 impl AcmeSites {
     pub(super) fn new(config: &Config, keys: &EngineKeys) -> Self {
         let sites = config.acme_sites();
         let is_unwritable = !sites.is_empty() && acme::storage_problem(&config.acme).is_some();
-        let obstacles = sites.iter().filter_map(|site| {
-            let obstacle = if is_unwritable {
-                "nothing is ordered while acme.state-dir is unwritable".to_owned()
-            } else {
-                acme::last_failure(&config.acme, site)?;
-                LAST_ORDER_FAILED.to_owned()
-            };
-            Some((site.certified_name().into(), obstacle))
-        });
+        let failed = sites.iter().filter(|site| acme::last_failure(&config.acme, site).is_some());
         // The start errors include a failure.
         let resources = SharedResources::new(Arc::new(keys.share()));
         Self {
             certificates: resources.map(|it| it.acme_certificates(config)).unwrap_or_default(),
-            obstacles: obstacles.collect(),
+            failed: failed.map(|site| site.certified_name().into()).collect(),
+            is_unwritable,
+        }
+    }
+
+    /// Attributes the expiry of an ACME site's certificate to failed orders. There may be no record
+    /// of them, because an edit of the CA or the challenge discards it.
+    pub(super) fn mark_expiry(&self, report: &mut Section) {
+        for entry in report.entries.iter_mut().filter(|it| it.kind == Kind::Expired.into()) {
+            entry.needs_order = !self.is_unwritable;
         }
     }
 
@@ -51,18 +53,24 @@ impl AcmeSites {
         &self,
         site: &SiteSettings,
         own: Result<&Chain, &ChainError>,
-        report: &mut SiteReport,
+        report: &mut Section,
     ) -> Option<&Path> {
         let certificates = self.certificates.get(site.name())?;
         if certificates.served.iter().any(|it| acme::is_revoked(&it.path)) {
-            report.errors.push(Finding::revoked(site.name()).to_string());
+            let revoked = Finding::revoked(site.name());
+            report.entries.push(Entry {
+                is_error: true,
+                needs_order: !self.is_unwritable,
+                ..Entry::new(&revoked, &revoked)
+            });
         }
         for interim in &certificates.interim {
             let hosts: Vec<_> = interim.hosts.iter().map(ToString::to_string).collect();
             let path = interim.path.display();
             let hosts = hosts.join(", ");
-            report.warnings.push(format!("{path} serves {hosts} until the site has its own"));
+            report.warn(Rule::Advice, format!("{path} serves {hosts} until the site has its own"));
         }
+        let mut next = "a replacement will be ordered";
         let problems: Vec<_> = match own {
             Ok(chain) => uncovered_site_hosts(chain.names(), site)
                 .iter()
@@ -76,18 +84,21 @@ impl AcmeSites {
             Err(ChainError::Unreadable { source, .. })
                 if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
             {
+                next = "it will be ordered";
                 vec![NO_CERTIFICATE_YET.to_owned()]
             }
             Err(error) => vec![error.to_string()],
         };
-        let next = match own {
-            Err(_) if problems == [NO_CERTIFICATE_YET] => "it will be ordered",
-            _ => "a replacement will be ordered",
-        };
         for problem in problems {
-            match self.obstacles.get(site.certified_name()) {
-                Some(obstacle) => report.errors.push(format!("{problem}; {obstacle}")),
-                None => report.warnings.push(format!("{problem}: {next}")),
+            if self.is_unwritable {
+                let obstacle = "nothing is ordered while acme.state-dir is unwritable";
+                report.fail(Kind::NoCertificate, format!("{problem}; {obstacle}"));
+            } else if self.failed.contains(site.certified_name()) {
+                let message = format!("{problem}; {LAST_ORDER_FAILED}");
+                let entry = Entry::error(Rule::OrderFailed, site.name(), message);
+                report.entries.push(Entry { needs_order: true, ..entry });
+            } else {
+                report.warn(Rule::OrderPending, format!("{problem}: {next}"));
             }
         }
         certificates.interim.first().map(|interim| &*interim.path)

@@ -4,19 +4,19 @@ use std::path::Path;
 
 use rustix::fs::{Access, access};
 
-use super::SiteReport;
+use super::Section;
 use crate::config::Config;
 use crate::file_io;
+use crate::finding::Kind;
 use crate::process::control::{Client, ControlError, Store};
 
 /// Returns the report for `[control]`. The proxy serves despite the problems that are warnings.
-pub(super) fn report(config: &Config) -> Option<SiteReport> {
+pub(super) fn report(config: &Config) -> Option<Section> {
     let settings = config.control.as_ref()?;
-    let mut report = SiteReport {
-        hosts: "[control]".to_owned(),
-        errors: conflict(config).into_iter().collect(),
-        ..SiteReport::default()
-    };
+    let mut report = Section::new("[control]");
+    if let Some(error) = conflict(config) {
+        report.fail(Kind::ConfigBehind, error);
+    }
     let store = Store::new(settings, String::new());
     let is_writable = |path: &Path| {
         // The proxy creates missing directories.
@@ -25,7 +25,10 @@ pub(super) fn report(config: &Config) -> Option<SiteReport> {
     };
     if let Err(error) = store.read_any().and_then(|_| file_io::call(store.path(), is_writable)) {
         let file = store.path().display();
-        report.warnings.push(format!("can't use {file}, so a start needs the controller: {error}"));
+        report.warn(
+            Kind::ConfigBehind,
+            format!("can't use {file}, so a start needs the controller: {error}"),
+        );
     }
     let mut client = Client::new(settings, &config.hsm);
     match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -33,14 +36,19 @@ pub(super) fn report(config: &Config) -> Option<SiteReport> {
             match runtime.block_on(client.probe()) {
                 Ok(()) => {}
                 Err(error @ ControlError::Connection { .. }) => {
-                    report.warnings.push(format!("the controller can't be reached: {error}"));
+                    report.warn(
+                        Kind::ConfigBehind,
+                        format!("the controller can't be reached: {error}"),
+                    );
                 }
-                Err(error) => report.errors.push(error.to_string()),
+                Err(error) => report.fail(Kind::ConfigBehind, error),
             }
             // A DNS lookup may still be blocked.
             runtime.shutdown_background();
         }
-        Err(error) => report.warnings.push(format!("the controller was not contacted: {error}")),
+        Err(error) => {
+            report.warn(Kind::ConfigBehind, format!("the controller was not contacted: {error}"))
+        }
     }
     Some(report)
 }

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use keycore_wire::DeviceStatus;
 
-use super::SiteReport;
+use super::{Entry, Section};
 use crate::signing::findings;
 
 /// Returns one report per device, from each engine's view of it.
-pub(super) fn reports(devices: &[(String, DeviceStatus)]) -> Vec<SiteReport> {
-    let mut reports = BTreeMap::<_, SiteReport>::new();
+pub(super) fn reports(devices: &[(String, DeviceStatus)]) -> Vec<Section> {
+    let mut reports = BTreeMap::<_, Section>::new();
     for (engine, device) in devices {
         let report = reports.entry(&device.name).or_default();
         report.hosts = format!("device {}", device.name);
@@ -18,7 +18,7 @@ pub(super) fn reports(devices: &[(String, DeviceStatus)]) -> Vec<SiteReport> {
             report.key.clone_from(&device.description);
         }
         let findings = findings::from_device(engine, device, devices);
-        report.warnings.extend(findings.map(|finding| format!("{engine}: {finding}")));
+        report.entries.extend(findings.map(|finding| Entry::with_subject(&finding)));
     }
     reports.into_values().collect()
 }

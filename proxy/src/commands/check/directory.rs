@@ -4,12 +4,13 @@ use std::path::Path;
 
 use time::OffsetDateTime;
 
-use super::{SiteReport, check_chain, hosts};
+use super::{Rule, Section, check_chain, site_section};
 use crate::certs::chain::Chain;
 use crate::certs::directory::{empty_directory, host_from_file_name};
 use crate::certs::health::{key_type_problem, uncovered_hosts};
 use crate::config::{Config, HostPattern, SiteSettings};
 use crate::file_loader::FileLoader;
+use crate::finding::Kind;
 use crate::signing::Side;
 use crate::signing::engine_keys::EngineKeys;
 use crate::signing::engine_keys::algorithm::from_spki;
@@ -29,19 +30,15 @@ pub(super) fn check(
     directory: &Path,
     keys: &EngineKeys,
     now: OffsetDateTime,
-) -> Vec<SiteReport> {
-    let mut directory_report = SiteReport {
-        hosts: hosts(site),
-        file: Some(directory.to_owned()),
-        ..SiteReport::default()
-    };
+) -> Vec<Section> {
+    let mut directory_report = Section { file: Some(directory.to_owned()), ..site_section(site) };
     if let Err(error) = TlsPolicy::from_settings(config, site, &FileLoader::default()) {
-        directory_report.errors.push(error.to_string());
+        directory_report.fail(Kind::UnusableFile, error);
     }
     let entries = match std::fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) => {
-            directory_report.errors.push(format!("{}: {error}", directory.display()));
+            directory_report.fail(Kind::UnusableFile, format!("{}: {error}", directory.display()));
             return vec![directory_report];
         }
     };
@@ -51,19 +48,22 @@ pub(super) fn check(
         let Some(name) = name.to_str().filter(|name| name.ends_with(".pem")) else { continue };
         match host_from_file_name(name) {
             Some(host) => reports.push(check_file(config, site, &entry.path(), &host, keys, now)),
-            None => directory_report.warnings.push(format!(
-                "{name} is never served: the file must be named after a lower-case host, or \
+            None => directory_report.warn(
+                Rule::Advice,
+                format!(
+                    "{name} is never served: the file must be named after a lower-case host, or \
                  _.DOMAIN for a wildcard"
-            )),
+                ),
+            ),
         }
-        if reports.len() + directory_report.warnings.len() == MAX_SAMPLES {
+        if reports.len() + directory_report.entries.len() >= MAX_SAMPLES {
             break;
         }
     }
-    if reports.is_empty() && directory_report.warnings.is_empty() {
+    if reports.is_empty() && directory_report.entries.iter().all(|it| it.is_error) {
         directory_report.add(&empty_directory(directory));
     }
-    if !directory_report.errors.is_empty() || !directory_report.warnings.is_empty() {
+    if !directory_report.entries.is_empty() {
         reports.insert(0, directory_report);
     }
     reports
@@ -76,12 +76,8 @@ fn check_file(
     host: &HostPattern,
     keys: &EngineKeys,
     now: OffsetDateTime,
-) -> SiteReport {
-    let mut report = SiteReport {
-        hosts: host.to_string(),
-        file: Some(path.to_owned()),
-        ..SiteReport::default()
-    };
+) -> Section {
+    let mut report = Section { file: Some(path.to_owned()), ..Section::new(host) };
     match Chain::load_for_site(path, config.is_cnsa2) {
         Ok(chain) => {
             let hosts = std::slice::from_ref(host);
@@ -90,7 +86,7 @@ fn check_file(
             key_type.iter().filter(|_| site.stream.is_none()).for_each(|it| report.add(it));
             check_chain(Side::Server, &chain, path, host.as_str(), keys, now, &mut report);
         }
-        Err(error) => report.errors.push(error.to_string()),
+        Err(error) => report.fail(Kind::UnusableFile, error),
     }
     report
 }

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use keycore_client::eyeballs::connect_blocking;
 use rustls::sign::CertifiedKey;
 
+use super::{CONFIGURATION, Entry, Rule};
 use crate::config::{
     Config, Destination, UpstreamAddress, UpstreamProtocol, UpstreamScheme, UpstreamSettings,
     UpstreamUrl,
@@ -60,7 +61,7 @@ impl Server {
 pub(super) fn unreachable_upstreams(
     config: &Config,
     load_client_cert: impl Fn(&Path) -> Option<Arc<CertifiedKey>>,
-) -> Vec<String> {
+) -> Vec<Entry> {
     let implicit = config.destinations().filter_map(|to| match to {
         Destination::Server(url) => Some(UpstreamSettings::implicit(url.clone())),
         _ => None,
@@ -129,10 +130,13 @@ pub(super) fn unreachable_upstreams(
     let unreachable = failures.iter().map(|(name, reason)| {
         Finding::warning(Kind::ServerFailing, name, format_args!("can't be reached: {reason}"))
     });
-    let mut warnings: Vec<_> =
-        unreachable.chain(unhealthy).map(|it| format!("upstream {} {it}", it.subject)).collect();
+    let mut warnings: Vec<_> = unreachable
+        .chain(unhealthy)
+        .map(|it| Entry::new(&it, format!("upstream {} {it}", it.subject)))
+        .collect();
     if let Some(more) = servers.len().checked_sub(MAX_PROBED_SERVERS).filter(|&more| more > 0) {
-        warnings.push(format!("{more} more upstream servers were not checked"));
+        let message = format!("{more} more upstream servers were not checked");
+        warnings.push(Entry::warning(Rule::Advice, CONFIGURATION, message));
     }
     warnings
 }
@@ -282,11 +286,11 @@ mod tests {
         );
         assert_eq!(warnings.len(), 2, "{warnings:?}");
         assert!(
-            warnings[0].starts_with(&format!("upstream http://{dead}"))
-                && warnings[0].contains("refused"),
+            warnings[0].message.starts_with(&format!("upstream http://{dead}"))
+                && warnings[0].message.contains("refused"),
             "{warnings:?}"
         );
-        assert!(warnings[1].starts_with("upstream unix:/nonexistent.sock"), "{warnings:?}");
+        assert!(warnings[1].message.starts_with("upstream unix:/nonexistent.sock"), "{warnings:?}");
     }
 
     #[test]
@@ -317,7 +321,10 @@ mod tests {
         };
         assert!(warnings("tls-name = \"upstream.test\"").is_empty());
         let messages = warnings("");
-        assert!(messages.len() == 1 && messages[0].contains("upstream.test"), "{messages:?}");
+        assert!(
+            messages.len() == 1 && messages[0].message.contains("upstream.test"),
+            "{messages:?}"
+        );
     }
 
     #[test]

@@ -13,12 +13,13 @@ use keycore_service::proxy_output::ADDRESS_IN_USE;
 use rustix::fs::{Access, OFlags, access};
 use rustix::process::geteuid;
 
-use super::environment;
 use super::ports::{self, Holder, Transport};
+use super::{CONFIGURATION, Rule, Section, environment};
 use crate::access::PasswordFiles;
 use crate::config::Config;
 use crate::file_io;
 use crate::file_loader::FileLoader;
+use crate::finding::Kind;
 use crate::generation::{SharedResources, StartError};
 use crate::observe::access_log;
 use crate::quic::{Port, SOCKET_BUFFER_SIZE};
@@ -35,19 +36,19 @@ pub(super) enum Occasion {
 }
 
 /// Loads the configuration's files as the proxy would, and returns the errors.
-pub(super) fn load_errors(config: &Config, keys: &EngineKeys) -> Vec<String> {
+pub(super) fn load_errors(config: &Config, keys: &EngineKeys) -> Vec<StartError> {
     match SharedResources::new(Arc::new(keys.share())) {
-        Ok(resources) => resources.start_errors(config).iter().map(ToString::to_string).collect(),
-        Err(error) => vec![error.to_string()],
+        Ok(resources) => resources.start_errors(config),
+        Err(error) => vec![error],
     }
 }
 
-/// Adds the other errors that prevent the proxy from starting, and returns warnings.
-pub(super) fn check(config: &Config, file: &Path, errors: &mut Vec<String>) -> Vec<String> {
-    let mut warnings = Vec::new();
+/// Returns the other errors that prevent the proxy from starting, and warnings.
+pub(super) fn check(config: &Config, file: &Path) -> Section {
+    let mut report = Section::new(CONFIGURATION);
     let logs = config.access_logs();
     if let (Some(&path), Err(source)) = (logs.first(), access_log::zone(&config.log)) {
-        errors.push(StartError::AccessLog { path: path.to_owned(), source }.to_string());
+        report.fail(Rule::CantStart, StartError::AccessLog { path: path.to_owned(), source });
     }
     let logs = logs.into_iter().filter(|path| !access_log::is_stream(path));
     let pid_file = config.proxy.pid_file.as_deref();
@@ -62,31 +63,43 @@ pub(super) fn check(config: &Config, file: &Path, errors: &mut Vec<String>) -> V
             StartError::PidFile { path, source }
         };
         if is_created_later {
-            warnings.push(format!(
-                "{error}: this is fine if systemd creates the directory (LogsDirectory=, \
+            report.warn(
+                Rule::Advice,
+                format!(
+                    "{error}: this is fine if systemd creates the directory (LogsDirectory=, \
                  RuntimeDirectory=)"
-            ));
+                ),
+            );
         } else if is_log {
-            warnings.push(error.to_string());
+            report.warn(Kind::UnusableFile, error.to_string());
         } else {
-            errors.push(error.to_string());
+            report.fail(Rule::CantStart, error);
         }
     }
     let resources = Resources::current();
-    errors.extend(config.shortages(resources));
+    for shortage in config.shortages(resources) {
+        report.fail(Rule::CantStart, shortage);
+    }
     if config.limits.connections > resources.descriptors {
-        warnings.push(format!(
-            "limits.connections = {} can't be reached with the {} file descriptors that are \
+        report.warn(
+            Rule::Advice,
+            format!(
+                "limits.connections = {} can't be reached with the {} file descriptors that are \
              allowed here: lower it, or raise RLIMIT_NOFILE (systemd: LimitNOFILE)",
-            config.limits.connections, resources.descriptors
-        ));
+                config.limits.connections, resources.descriptors
+            ),
+        );
     }
-    warnings.extend(password_warnings(config));
-    addresses(config, Occasion::Start, errors, &mut warnings);
-    if geteuid().is_root() {
-        warnings.extend(environment::root_only_files(config, file));
+    for warning in password_warnings(config) {
+        report.warn(Rule::Advice, warning);
     }
-    warnings
+    addresses(config, Occasion::Start, &mut report);
+    if geteuid().is_root()
+        && let Some(warning) = environment::root_only_files(config, file)
+    {
+        report.warn(Rule::Advice, warning);
+    }
+    report
 }
 
 fn password_warnings(config: &Config) -> Vec<String> {
@@ -97,7 +110,7 @@ fn password_warnings(config: &Config) -> Vec<String> {
         // An unreadable file is among the start errors.
         let _ = loader.load(path, &files);
     }
-    loader.warnings()
+    loader.warnings().into_iter().chain(crate::access::address_warnings(config, &files)).collect()
 }
 
 /// Checks that a file is writable or could be created.
@@ -121,23 +134,21 @@ fn is_created_by_systemd(path: &Path) -> bool {
     directory.and_then(Path::parent).is_some_and(|root| roots.contains(&root))
 }
 
-pub(super) fn addresses(
-    config: &Config,
-    occasion: Occasion,
-    errors: &mut Vec<String>,
-    warnings: &mut Vec<String>,
-) {
+pub(super) fn addresses(config: &Config, occasion: Occasion, report: &mut Section) {
     let listeners = config.listeners().map(|(address, _)| address);
     let all: Vec<SocketAddr> = listeners.chain(config.proxy.admin_listen).collect();
     let mut failures = Vec::new();
     for (index, &address) in all.iter().enumerate() {
         if let Some(earlier) = all[..index].iter().find(|earlier| overlap(**earlier, address)) {
-            errors.push(format!("can't listen on {address}: {earlier} already uses this port"));
+            report.fail(
+                Rule::CantStart,
+                format!("can't listen on {address}: {earlier} already uses this port"),
+            );
             continue;
         }
         // Bind to port 0 first, to check that the IP address is local.
         if let Err(source) = listener::probe(SocketAddr::new(address.ip(), 0)) {
-            errors.push(StartError::Listen { address, source }.to_string());
+            report.fail(Rule::CantStart, StartError::Listen { address, source });
             continue;
         }
         failures
@@ -150,7 +161,9 @@ pub(super) fn addresses(
                 Port::probe(address).err().filter(|error| error.kind() == io::ErrorKind::AddrInUse);
             failures.extend(in_use.map(|error| (Transport::Udp, address, error)));
         }
-        warnings.extend(small_udp_buffer());
+        if let Some(warning) = small_udp_buffer() {
+            report.warn(Rule::Advice, warning);
+        }
     }
     for (transport, address, source) in failures {
         let kind = source.kind();
@@ -160,17 +173,26 @@ pub(super) fn addresses(
         };
         match (holder(transport, address, occasion), kind) {
             (Some(Holder::Proxy), _) => {}
-            (None | Some(Holder::Unknown), io::ErrorKind::AddrInUse) => warnings.push(format!(
-                "{ADDRESS_IN_USE}: {address}. That is expected if this proxy is already running; \
-                 any other program must release the port before the proxy starts"
-            )),
+            (None | Some(Holder::Unknown), io::ErrorKind::AddrInUse) => {
+                let warning = format!(
+                    "{ADDRESS_IN_USE}: {address}. That is expected if this proxy is already \
+                     running; any other program must release the port before the proxy starts"
+                );
+                report.warn(Rule::AddressInUse, warning);
+            }
             // The service may have a capability that this process lacks.
             (_, io::ErrorKind::PermissionDenied) if occasion == Occasion::Start => {
-                warnings.push(error.to_string());
+                report.warn(Rule::Advice, error.to_string());
             }
-            _ => errors.push(error.to_string()),
+            _ => report.fail(Rule::CantStart, error),
         }
     }
+}
+
+/// Whether the address is this machine's, and has a listener that may be a proxy.
+pub(super) fn may_have_proxy(address: SocketAddr) -> bool {
+    listener::probe(SocketAddr::new(address.ip(), 0)).is_ok()
+        && holder(Transport::Tcp, address, Occasion::Start).is_some_and(|it| it != Holder::Other)
 }
 
 /// Returns who is in the way of binding an address, if anybody.

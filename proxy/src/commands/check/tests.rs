@@ -9,7 +9,7 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::SignatureScheme as TlsScheme;
 use time::OffsetDateTime;
 
-use super::{Report, Side, SiteReport, certificate, check};
+use super::{Report, Section, Side, SiteReport, certificate, check};
 use crate::certs::chain::Chain;
 use crate::certs::health::KeyState;
 use crate::config::{CertificateSource, Config, SiteSettings};
@@ -70,7 +70,7 @@ impl TestChain {
     }
 
     fn inspect(&self, certificates: &[&rcgen::Certificate], in_days: i64) -> SiteReport {
-        let mut report = SiteReport::default();
+        let mut report = Section::default();
         let now = OffsetDateTime::now_utc() + time::Duration::days(in_days);
         certificate::inspect(
             Side::Server,
@@ -80,7 +80,7 @@ impl TestChain {
             now,
             &mut report,
         );
-        report
+        report.to_report()
     }
 }
 
@@ -95,7 +95,7 @@ fn incomplete_and_misordered_chains_are_reported() {
     let alone = generated.inspect(&[&generated.leaf], 0);
     assert!(alone.warnings[0].contains("CN=intermediate"), "{alone:?}");
     let skipping = generated.inspect(&[&generated.leaf, &generated.root], 0);
-    assert!(skipping.errors[0].contains("certificate 1 was issued by"), "{skipping:?}");
+    assert!(skipping.warnings[0].contains("certificate 1 was issued by"), "{skipping:?}");
     let reversed = generated.inspect(&[&generated.intermediate, &generated.leaf], 0);
     assert!(!reversed.errors.is_empty() && reversed.warnings[0].contains("CA"), "{reversed:?}");
 }

@@ -139,6 +139,41 @@ fn up_serves_a_site_that_survives_restarts() {
 
 #[test]
 #[ignore = "needs privileged, iproute2, containerd, dockerd, docker-compose"]
+fn a_failing_order_does_not_hide_a_wrong_user() {
+    let docker = Docker::with_images();
+    // Nothing listens on this port of the containers.
+    docker.append(
+        "docker/proxy.toml",
+        "[[site]]\nhost = 'a.test'\ncert = 'acme'\nto = 'respond:200'\n[timeouts]\nsign = '30s'\n\
+         [acme]\nterms-agreed = true\ndirectory = 'https://127.0.0.1:1/dir'\n",
+    );
+    docker.run(UP);
+    wait::eventually("the order fails", || {
+        docker.run("docker compose logs proxy").contains("no new certificate")
+    });
+    let installed = "~/data/volumes/hsm-proxy_site/_data/proxy.toml";
+    let only_the_right_user_passes = |status: u16| {
+        docker.run(&format!(
+            "sed -i '/^user/s/web/wbe/; s/respond:.../respond:{status}/' proxy.toml"
+        ));
+        let report = rejection(&docker);
+        assert!(report.contains("refused the login"), "{report}");
+        docker.run(&format!("! grep wbe {installed}"));
+        docker.run(&format!("sed -i s/wbe/web/ proxy.toml; {SETUP}"));
+        docker.run(&format!("grep respond:{status} {installed}"));
+        report
+    };
+    assert!(only_the_right_user_passes(201).contains("the last order failed"));
+
+    // An error that the installed file has too neither blocks an edit nor hides another error.
+    let site = "[[site]]\nhost = 'b.test'\ncert = '/etc/hsm/site/localhost-1.pem'\n\
+                to = 'respond:200'";
+    docker.run(&format!("echo \"{site}\" | tee -a proxy.toml {installed}"));
+    assert!(only_the_right_user_passes(202).contains("is not for b.test"));
+}
+
+#[test]
+#[ignore = "needs privileged, iproute2, containerd, dockerd, docker-compose"]
 fn a_backup_moves_the_former_project_to_new_volumes() {
     let docker = Docker::with_images();
     docker.append("docker/.env", "COMPOSE_PROJECT_NAME=docker\n");

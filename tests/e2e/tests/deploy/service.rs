@@ -38,7 +38,11 @@ fn await_requests(machine: &Machine) {
 
 #[track_caller]
 fn assert_clean_check(machine: &Machine) {
-    let check = machine.run("env -u RUST_LOG hsm-proxy check 2>&1").success();
+    // The running proxy may still be reconnecting to an engine.
+    let check = wait::until("the proxy has no findings", wait::DEFAULT_TIMEOUT, || {
+        let check = machine.run("env -u RUST_LOG hsm-proxy check 2>&1").success();
+        (!check.contains("the running proxy")).then_some(check)
+    });
     assert!(check.starts_with("ok ") && check.lines().count() == 1, "{check}");
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::time::Duration;
 
 use hsm_e2e::front::replace;
 use hsm_e2e::{Authority, AuthorityOptions, AuthorityTools, CommandOutput, binary, run, wait};
@@ -15,10 +16,6 @@ use crate::fixture::{self, with_one_etcd};
 
 /// A kind of finding, a part of its subject, and a part of its cause.
 type Expected<'a> = (&'a str, &'a str, &'a str);
-
-/// The kinds that depend on the running proxy's state, which `check` does not have.
-const ONLY_AT_RUNTIME: [&str; 5] =
-    ["login-failing", "not-ready", "upstream-down", "requests-failing", "config-behind"];
 
 /// A machine with a proxy. The test's thread is in its network namespace.
 struct Operator<'a> {
@@ -81,13 +78,21 @@ impl Operator<'_> {
                     && is_listed("/status.json")
                     && kinds(|count| count > 0).contains(kind)
             });
+            wait::eventually("the rule CriticalFinding sees exactly the critical ones", || {
+                let report = json("/status.json");
+                let findings = report["findings"].as_array().unwrap().iter();
+                let count = findings
+                    .filter(|it| it["kind"] == kind && it["severity"] == "critical")
+                    .count();
+                get("/metrics")
+                    .contains(&format!("hsm_proxy_critical_findings{{kind=\"{kind}\"}} {count}\n"))
+            });
             let line = &format!("kind=\"{kind}\"");
             wait::eventually(line, || self.machine.log("proxy").contains(line));
             self.covered.borrow_mut().insert(kind.to_owned());
         }
         self.await_check(code, |text| {
-            let mut expected = all.iter().filter(|it| !ONLY_AT_RUNTIME.contains(&it.0));
-            expected.all(|(_, subject, cause)| text.contains(subject) && text.contains(cause))
+            all.iter().all(|(_, subject, cause)| text.contains(subject) && text.contains(cause))
         });
     }
 
@@ -107,12 +112,14 @@ impl Operator<'_> {
         });
     }
 
-    /// Waits until no surface has a finding.
+    /// Waits until no surface has a finding. No client may visit between the repair and this.
     #[track_caller]
     fn expect_repaired(&self, all: &[Expected<'_>]) {
-        wait::eventually("no finding is left", || {
-            ["/readyz", "/status.json"].iter().all(|path| json(path)["verdict"] == "ok")
-                && kinds(|count| count > 0).is_empty()
+        wait::until("no finding is left", Duration::from_mins(1), || {
+            std::thread::sleep(Duration::from_millis(100));
+            let is_ok =
+                ["/readyz", "/status.json"].iter().all(|path| json(path)["verdict"] == "ok");
+            (is_ok && kinds(|count| count > 0).is_empty()).then_some(())
         });
         self.await_check(0, |text| all.iter().all(|it| !text.contains(it.2)));
     }
@@ -151,13 +158,10 @@ impl Operator<'_> {
         assert_eq!(self.proxy("reload").code, Some(1));
         self.expect(&[("stale", "a.hsm.test", "no intermediate")], 0);
         assert_eq!(self.visit("a"), "200");
-        // The second time, the previous chain lacks it too.
-        for _ in 0..2 {
-            self.install("a", "no-second");
-            self.proxy("reload").success();
-            assert_eq!(self.visit("a"), "000");
-            wait::eventually("it is reported", || get("/readyz").contains("neither in the file"));
-        }
+        self.install("a", "no-second");
+        assert_eq!(self.proxy("reload").code, Some(1));
+        assert!(get("/readyz").contains("neither in the file"));
+        assert_eq!(self.visit("a"), "200");
         self.install("a", "good");
         self.expect_repaired(&[]);
     }
@@ -165,7 +169,7 @@ impl Operator<'_> {
     /// Without a previous chain, only the trust store can tell a root from an intermediate.
     fn trust_stores(&self) {
         for (chain, store, code, has_gap) in [
-            ("unrelated", "private.crt", 1, false),
+            ("unrelated", "private.crt", 0, false),
             ("unrelated", "root.crt", 0, false),
             ("public-no-second", "store.crt", 0, true),
             ("public", "store.crt", 0, false),
@@ -265,7 +269,7 @@ impl Operator<'_> {
         self.install("a", "alone");
         self.machine.run("mv users moved");
         let all = [
-            ("no-intermediates", "a.hsm.test", "the issuer, \"CN=Issuer\""),
+            ("stale", "a.hsm.test", "the issuer, \"CN=Issuer\""),
             ("stale-file", "b.hsm.test", "users: No such file"),
         ];
         self.expect(&all, 1);
@@ -288,6 +292,8 @@ impl Operator<'_> {
             "[[site]]\nhost = '*'\ncert = '{}/'\nto = 'respond:200'\n",
             self.machine.path("sites").display()
         );
+        // Only a new site is loaded with an unusable file.
+        self.configure(&directory);
         let stapled = self.site("a", "good", "respond:200");
         self.configure(&format!("{directory}{stapled}ocsp = {:?}", self.machine.path("root.crt")));
         let all = [
@@ -298,12 +304,17 @@ impl Operator<'_> {
         self.machine.run("cp good.pem sites/x.hsm.test.pem; cp good.pem sites/y.hsm.test.pem");
         self.configure(&directory).success();
         assert_eq!([self.visit("x"), self.visit("never-served")], ["200", "000"]);
+        self.machine.run("echo >sites/z.hsm.test.pem; cp expires-soon.pem sites/w.hsm.test.pem");
+        assert_eq!([self.visit("z"), self.visit("w")], ["000", "200"]);
         self.machine.run("rm sites/x.hsm.test.pem");
         wait::eventually("the removal is reported", || {
             self.visit("x") == "000" && get("/status.json").contains("x.hsm.test.pem was removed")
         });
         assert!(!get("/readyz").contains("never-served"));
         self.proxy("reload").success();
+        let report = get("/readyz");
+        assert!(report.contains("z.hsm.test") && report.contains("w.hsm.test"), "{report}");
+        self.machine.run("cp good.pem sites/z.hsm.test.pem; cp good.pem sites/w.hsm.test.pem");
         self.expect_repaired(&all);
     }
 
@@ -318,33 +329,40 @@ impl Operator<'_> {
 
     /// The application is the admin listener, which refuses unknown hosts like Django.
     fn upstreams(&self) {
-        let tables = |keys: &str, status: &str| {
+        let tables = |keys: &str| {
             format!(
-                "{}{}[[upstream]]\nname = 'app'\nservers = ['http://127.0.0.1:9443']\n\
+                "{}{}[[passthrough]]\nhost = 'p.hsm.test'\nto = 'tcp://127.0.0.1:3001'\n\
+                 [[upstream]]\nname = 'app'\nservers = ['http://127.0.0.1:9443']\n\
                  host-header = 'app.test'\nhealth-check = 'http:/'\nhealth-interval = '200ms'\n\
                  {keys}",
                 self.site("a", "good", "app"),
-                self.site("b", "good", status),
+                self.site("b", "good", "http://127.0.0.1:3000"),
             )
         };
-        let broken = tables("[timeouts]\nsign = '9s'", "respond:500");
+        let broken = tables("[timeouts]\nsign = '9s'");
         assert_eq!(self.configure(&broken).code, Some(1));
-        assert_eq!(self.visit("b"), "500");
+        assert_eq!([self.visit("p"), self.visit("b")], ["000", "502"]);
         let all = [
+            ("requests-failing", "b.hsm.test", "5xx"),
+            ("server-failing", ":3000", "refused"),
+            ("server-failing", ":3001", "refused"),
             ("server-failing", "9443 of app", "unexpected status 421"),
             ("upstream-down", "a.hsm.test", "no server"),
-            ("requests-failing", "b.hsm.test", "5xx"),
             ("config-behind", "configuration", "need a restart"),
         ];
         self.expect(&all, 0);
         assert_eq!(self.visit("a"), "503");
-        self.configure(&tables("health-host = 'localhost'", "respond:200")).success();
-        wait::eventually("both sites work", || {
-            self.visit("a") == "200"
-                && self.visit("b") == "200"
-                && json("/readyz")["verdict"] == "ok"
+        self.configure(&tables("health-host = 'localhost'")).success();
+        let _passthrough = TcpListener::bind("127.0.0.1:3001").unwrap();
+        let application = TcpListener::bind("127.0.0.1:3000").unwrap();
+        std::thread::spawn(move || {
+            for mut stream in application.incoming().map_while(Result::ok) {
+                let _request = stream.read(&mut [0; 1024]);
+                let _may_be_closed = stream.write_all(b"HTTP/1.0 200 OK\r\n\r\n");
+            }
         });
         self.expect_repaired(&all);
+        assert_eq!(self.visit("a"), "200");
     }
 
     fn orders(&self) {

@@ -5,9 +5,11 @@ mod account;
 mod authorities;
 mod certbot;
 mod changes;
+mod check;
 mod dns;
 mod edits;
 mod ip_addresses;
+mod replacements;
 mod sites;
 mod streams;
 
@@ -83,6 +85,8 @@ impl ProxyProcess {
             .arg("--config")
             .arg(self.directory.join("proxy.toml"))
             .env("RUST_LOG", "info");
+        let store = self.directory.join("trust-store.pem");
+        command.envs(store.exists().then_some(("SSL_CERT_FILE", &store)));
         let log = File::options().create(true).append(true).open(self.log_file()).unwrap();
         self.program = Some(Program::start(command.stderr(log)));
         address::await_port("the proxy", self.tls);
@@ -201,6 +205,7 @@ fn tls_alpn_issues_and_renews_a_certificate_with_a_new_key_while_serving() {
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
     names.sort();
+    assert_eq!(names.pop().unwrap(), "served");
     assert_eq!(names, ["json", "lock", "pem"].map(|kind| format!("{HOST}.{kind}")));
 }
 

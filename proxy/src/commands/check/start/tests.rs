@@ -3,16 +3,16 @@
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 
-use super::{Occasion, addresses, writable};
+use super::{Occasion, Section, addresses, writable};
 use crate::config::Config;
 
 /// Returns errors and warnings for a proxy with these addresses.
 fn listening(listen: &[&str], admin: &str) -> (Vec<String>, Vec<String>) {
     let config = format!("[proxy]\nlisten = {listen:?}\nadmin-listen = {admin:?}\n");
-    let mut errors = Vec::new();
-    let mut warnings = Vec::new();
-    addresses(&Config::parse(&config).unwrap(), Occasion::Start, &mut errors, &mut warnings);
-    (errors, warnings)
+    let mut section = Section::default();
+    addresses(&Config::parse(&config).unwrap(), Occasion::Start, &mut section);
+    let report = section.to_report();
+    (report.errors, report.warnings)
 }
 
 #[test]

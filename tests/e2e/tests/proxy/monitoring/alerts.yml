@@ -8,6 +8,7 @@ tests:
       - {series: 'up{job="hsm-proxy"}', values: 1x180}
       - {series: 'up{job="hsm-kms"}', values: 1x180}
       - {series: hsm_proxy_ready, values: 1x180}
+      - {series: 'hsm_proxy_critical_findings{kind="no-key"}', values: 0x180}
       - {series: hsm_proxy_login_failing, values: 0x180}
       - {series: hsm_kms_login_failing, values: 0x180}
       - {series: hsm_gateway_login_failing, values: 0x180}
@@ -17,6 +18,10 @@ tests:
       - {series: 'hsm_proxy_certificate_lookups_total{result="absent"}', values: 0+9x180}
       - {series: 'hsm_proxy_requests_total{site="a",status="2xx"}', values: 0+100x180}
       - {series: 'hsm_proxy_requests_total{site="a",status="5xx"}', values: 0+1x180}
+      - {series: 'hsm_proxy_requests_total{site="b",status="5xx"}', values: 0+90x180}
+      - {series: 'hsm_proxy_server_errors_total{site="b",cause="failure"}', values: 0x180}
+      - {series: 'hsm_proxy_server_errors_total{site="b",cause="deliberate"}', values: 0+45x180}
+      - {series: 'hsm_proxy_server_errors_total{site="b",cause="dropped"}', values: 0+45x180}
       - {series: 'hsm_proxy_passthrough_connections_total{result="ok"}', values: 0+9x180}
       - {series: 'hsm_proxy_passthrough_connections_total{result="unreachable"}', values: 3x180}
       - {series: 'hsm_proxy_passthrough_connections_total{result="broken"}', values: 0+1x180}
@@ -87,6 +92,8 @@ tests:
       - {series: 'hsm_proxy_certificate_lookups_total{result="unusable"}', values: 0+1x180}
       - {series: 'hsm_proxy_requests_total{site="a",status="2xx"}', values: 0+100x180}
       - {series: 'hsm_proxy_requests_total{site="a",status="5xx"}', values: 0+9x180}
+      - {series: 'hsm_proxy_server_errors_total{site="a",cause="failure"}', values: 0+9x180}
+      - {series: 'hsm_proxy_findings{kind="server-failing"}', values: 1x180}
       - {series: 'hsm_proxy_passthrough_connections_total{result="ok"}', values: 0+9x180}
       - {series: 'hsm_proxy_passthrough_connections_total{result="unreachable"}', values: 0+1x180}
       - {series: 'hsm_proxy_passthrough_connections_total{result="broken"}', values: 0+20x180}
@@ -113,6 +120,9 @@ tests:
       - {series: hsm_proxy_engine_last_backup_timestamp_seconds, values: 0x180}
       - {series: hsm_proxy_engine_backup_interval_seconds, values: 60x180}
       - {series: hsm_proxy_engine_store_up, values: 0x180}
+      - {series: 'hsm_proxy_critical_findings{kind="unusable-file"}', values: 1x180}
+      - {series: 'hsm_proxy_findings{kind="renewal-failing"}', values: 1x180}
+      - {series: 'hsm_proxy_findings{kind="no-intermediates"}', values: 1x180}
       - {series: 'hsm_proxy_findings{kind="overload"}', values: 1x180}
       - {series: 'hsm_proxy_findings{kind="connection-limit"}', values: 1x180}
       - {series: 'hsm_proxy_findings{kind="engine-slow"}', values: 1x180}
@@ -140,4 +150,4 @@ tests:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 3h
         # The number of rules.
-        exp_samples: [{value: 52}]
+        exp_samples: [{value: 56}]

@@ -1,0 +1,67 @@
+//! Adds the findings of the running proxy, which also knows its sandbox and its traffic.
+//!
+//! They never fail the check: the checked file, a restart or an upgrade may be their repair.
+
+use serde::Deserialize;
+
+use super::{Entry, Outcome, Rule, start};
+use crate::commands::admin_client;
+use crate::config::Config;
+use crate::finding::{Kind, Severity};
+
+/// A part of `/status.json`.
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Status {
+    finding_count: usize,
+    findings: Vec<StatusFinding>,
+}
+
+#[derive(Deserialize)]
+struct StatusFinding {
+    /// The proxy may be of another version, with other kinds.
+    kind: String,
+    subject: String,
+    severity: Severity,
+    cause: String,
+    remedy: String,
+}
+
+pub(super) fn add_findings(config: &Config, outcome: &mut Outcome) {
+    let Some(admin) = config.proxy.admin_listen.filter(|it| start::may_have_proxy(*it)) else {
+        return;
+    };
+    let body = admin_client::get(admin, "/status.json");
+    match body.and_then(|body| Ok(serde_json::from_str::<Status>(&body)?)) {
+        Ok(Status { finding_count, findings }) => {
+            if let more @ 1.. = finding_count.saturating_sub(findings.len()) {
+                outcome.notes.push(format!("the running proxy has {more} more findings"));
+            }
+            findings.into_iter().for_each(|finding| add(finding, outcome));
+        }
+        Err(error) => {
+            let note = format!("the running proxy's findings are unknown: admin-listen: {error}");
+            outcome.notes.push(note.replace(keycore_files::is_unprintable, " "));
+        }
+    }
+}
+
+fn add(finding: StatusFinding, outcome: &mut Outcome) {
+    let StatusFinding { kind, subject, severity, cause, remedy } = finding;
+    let kind =
+        Kind::ALL.into_iter().find(|it| it.label() == kind).map_or(Rule::Advice, Rule::Proxy);
+    // The check has asked the engines itself.
+    if kind == Kind::EngineWarning.into()
+        || outcome.entries().any(|it| it.subject == subject && it.message.contains(&cause))
+    {
+        return;
+    }
+    let message = format!("the running proxy reports: {subject}: {cause}; {remedy}");
+    let message = message.replace(keycore_files::is_unprintable, " ");
+    let entry = Entry { severity, is_running: true, ..Entry::warning(kind, &subject, message) };
+    // A site whose clients fail must not be listed as "ok".
+    match outcome.sections.iter_mut().find(|it| it.subject == subject) {
+        Some(section) if severity == Severity::Critical => section.entries.push(entry),
+        _ => outcome.warnings.push(entry),
+    }
+}
