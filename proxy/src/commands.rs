@@ -1,5 +1,6 @@
 //! The subcommands of `hsm-proxy`.
 
+mod accept;
 mod acme;
 mod admin_client;
 mod certificates;

@@ -1,6 +1,7 @@
 //! Everything that a reload replaces, as one immutable value.
 
 mod certificates;
+mod new_files;
 mod shared_resources;
 mod start_error;
 
@@ -18,12 +19,14 @@ use crate::acme::AcmePlan;
 use crate::certs::directory::{CertificateDirectory, Survey};
 use crate::certs::files::CertificateFiles;
 use crate::certs::health::{CurrentHealth, Dependency, Expiry, Health, KnownKeys, Problem};
+use crate::certs::history::History;
 use crate::certs::ocsp::{self, Staple};
 use crate::certs::retained::RetainedChain;
 use crate::certs::served::SiteCertificates;
 use crate::config::{HostPattern, Limits, Network, TicketKeySource, Timeouts};
 use crate::file_loader::LoadedFiles;
 use crate::files::RequiredRoots;
+use crate::finding::Finding;
 use crate::observe::access_log::AccessLog;
 use crate::observe::traces::Exporter;
 use crate::peers::clients::Clients;
@@ -66,8 +69,15 @@ pub(crate) struct Generation {
     /// The certificates that are ordered by ACME.
     pub(crate) acme: Option<Arc<AcmePlan>>,
     certificates: CertificateFiles,
+    history: History,
+    /// The served chains, by their names in `history`.
+    recorded: HashMap<String, Arc<rustls::sign::CertifiedKey>>,
     /// The last good versions of the other files.
-    files: LoadedFiles,
+    pub(crate) files: LoadedFiles,
+    /// The settings that are valid, but probably unintended.
+    pub(crate) warnings: Vec<String>,
+    /// The findings of the configuration itself.
+    pub(crate) findings: Vec<Finding>,
     /// Each site's certificates, with the reasons why newer ones are held back, and its unusable
     /// files. A site in `directories` is here only if it has such a file or an interim certificate.
     pub(crate) site_certificates: BTreeMap<Box<str>, SiteCertificates>,
@@ -206,7 +216,8 @@ impl Generation {
         now: OffsetDateTime,
         clock_was_set: bool,
     ) -> bool {
-        self.all_certificates().any(|(_, site)| site.has_usable_replacement(keys, now))
+        self.all_certificates()
+            .any(|(_, site)| site.has_usable_replacement(&self.history, keys, now))
             || self.staples.iter().any(|staple| staple.needs_recheck(now, clock_was_set))
             || self.files.has_recovered()
     }

@@ -3,6 +3,7 @@
 
 mod inspection;
 mod names;
+mod rehearsal;
 mod revocation;
 
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use crate::config::{AcmeSettings, Config};
 use crate::signing::SharedObjects;
 use crate::signing::keys::KeySource;
 pub(crate) use inspection::inspect;
+pub(crate) use rehearsal::Rehearsal;
 
 /// A command of `hsm-proxy acme`.
 pub(crate) enum AccountCommand {

@@ -201,7 +201,10 @@ fn force(objects: &dyn SharedObjects, name: &str) -> Result<(), RenewError> {
 }
 
 /// Returns the ACME site that proxies serve under this name.
-fn find(objects: &dyn SharedObjects, name: &str) -> Result<(ObjectInfo, StoredSite), RenewError> {
+pub(super) fn find(
+    objects: &dyn SharedObjects,
+    name: &str,
+) -> Result<(ObjectInfo, StoredSite), RenewError> {
     let label = StoredSite::label(name).ok_or(RenewError::NoSuchSite)?;
     let object = objects.all_labelled(&label)?.into_iter().next().ok_or(RenewError::NoSuchSite)?;
     let site = StoredSite::from_content(&object.content).filter(|site| site.renewal.is_some());

@@ -7,11 +7,9 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use super::error::AcmeError;
-use super::fingerprint;
 use crate::certs::chain::Chain;
+use crate::certs::history::{REVOKED_PREFIX, revocation_marker};
 use crate::file_io;
-
-const PREFIX: &str = "revoked+";
 
 /// The certificates that `hsm-proxy acme revoke` has revoked.
 pub(crate) struct Revoked(HashSet<OsString>);
@@ -21,7 +19,9 @@ impl Revoked {
     pub(crate) fn read(state_dir: &Path) -> Self {
         let list = |path: &Path| {
             let names = path.read_dir()?.flatten().map(|entry| entry.file_name());
-            Ok(names.filter(|it| it.as_encoded_bytes().starts_with(PREFIX.as_bytes())).collect())
+            Ok(names
+                .filter(|it| it.as_encoded_bytes().starts_with(REVOKED_PREFIX.as_bytes()))
+                .collect())
         };
         Self(file_io::call(state_dir, list).unwrap_or_default())
     }
@@ -48,5 +48,5 @@ pub(super) fn mark(state_dir: &Path, leaf: &[u8]) -> Result<(), AcmeError> {
 }
 
 fn marker(leaf: &[u8]) -> OsString {
-    format!("{PREFIX}{}", fingerprint(leaf)).into()
+    revocation_marker(leaf).into()
 }

@@ -33,11 +33,13 @@ use super::state::{Progress, SiteFiles};
 use super::storage::{Storage, parse_chain};
 use super::{Observed, fingerprint, on_blocking_thread, random_fraction};
 use crate::certs::chain::Chain;
+use crate::certs::history::History;
+use crate::certs::validation::{self, Verdict};
 use crate::challenges::Challenges;
 use crate::config::{AcmeSettings, AcmeUrl, ChallengeKind, HostPattern, SiteAcmeSettings};
 use crate::metrics::AcmeMetrics;
 use crate::signing::engine_keys::algorithm;
-use crate::signing::{CertificateKeys, SharedObjects};
+use crate::signing::{CertificateKeys, SharedObjects, Side};
 
 /// Timeout for one attempt, from fetching the directory to storing the certificate.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -48,6 +50,10 @@ const MAX_STALLED_ATTEMPTS: u32 = 3;
 /// The same if the CA does not deliver a certificate that it may have issued. With the default
 /// `retry`, these attempts take half an hour.
 const MAX_DOWNLOAD_ATTEMPTS: u32 = 6;
+
+/// The same if clients would refuse the chain. Unlike new orders, downloads count against no rate
+/// limit. With the longest backoff, these attempts take two days.
+const MAX_UNTRUSTED_DOWNLOADS: u32 = 8;
 
 /// How often to check whether another proxy with the same directory has finished its order, or
 /// whether the engines and the files have become usable.
@@ -69,7 +75,7 @@ const MAX_CHAIN_LEN: usize = 10;
 pub(crate) struct AcmeSite {
     pub(super) name: Box<str>,
     hosts: Vec<HostPattern>,
-    names: ServerNames,
+    pub(super) names: ServerNames,
     overrides: SiteAcmeSettings,
     storage: Storage,
     /// The files of another site whose wildcard covers all hosts of this one.
@@ -119,7 +125,7 @@ impl AcmeSite {
     }
 
     /// Returns how long an attempt may wait for DNS records to propagate.
-    fn propagation_time(&self, settings: &AcmeSettings) -> Duration {
+    pub(super) fn propagation_time(&self, settings: &AcmeSettings) -> Duration {
         let rounds = match (settings.can_update_dns(), settings.dns_sequential) {
             (false, _) => 0,
             (true, false) => 1,
@@ -493,6 +499,12 @@ impl AcmeClient {
             let key = self.site_key(site, None, true).await?;
             match self.complete(site, &flow, &order_url, &key, progress).await {
                 Ok(chain) => return Ok(chain),
+                // The operator's request resets the failures, and so starts a new order too.
+                Err(AcmeError::Untrusted(_))
+                    if progress.failures.is_multiple_of(MAX_UNTRUSTED_DOWNLOADS) =>
+                {
+                    progress.abandon_order();
+                }
                 // The order has failed permanently, but a new one may succeed.
                 Err(failure) if progress.order.is_none() => {
                     tracing::info!(site = &*site.name, %failure, "abandoning the order for a new \
@@ -555,24 +567,35 @@ impl AcmeClient {
             return Err(AcmeError::Malformed("its chain of certificates is longer than 64 KiB"));
         }
         let protected = Arc::clone(&self.observed.borrow().foreign_files);
+        let history = History::new(&self.settings.state_dir);
+        let keys = Arc::clone(&self.keys);
+        let lacks_key = self.observed.borrow().without_key.contains(&site.name);
         let install = move |storage: &Storage| {
             let certificates = sort_chain(&chain, &key.spki)?;
-            let chain = parse_chain(&certificates)?;
-            if chain.spki().as_ref() != key.spki {
-                return Err(AcmeError::KeyMismatch);
-            }
-            let from = chain.not_before();
-            let until = chain.not_after();
-            let now = OffsetDateTime::now_utc();
-            if from > now + MAX_CLOCK_SKEW || until <= now {
-                return Err(AcmeError::NotValidNow { from, until });
-            }
-            if let Some(host) = hosts.iter().find(|host| !chain.covers(host)) {
-                return Err(AcmeError::NameMismatch(host.to_string()));
-            }
+            let chain = check_issued(&certificates, &key, &hosts)?;
+            let current = storage.certificate();
             // The proxy was killed between storing the certificate and the order's state.
-            if storage.certificate().is_some_and(|current| current.leaf() == chain.leaf()) {
+            if current.as_ref().is_some_and(|current| current.leaf() == chain.leaf()) {
                 return Err(AcmeError::AlreadyInstalled);
+            }
+            let now = OffsetDateTime::now_utc();
+            // The trust store may be outdated, so a certificate is stored in time regardless. The
+            // proxy then still serves the current one for as long as it can.
+            if let Some(current) =
+                current.filter(|it| now + renewal::lifetime(it) / 6 < it.first_expiry())
+                && let Verdict::Refused { reason, change } = validation::judge(
+                    chain.certificates(),
+                    current.certificates(),
+                    None,
+                    Side::Server,
+                    now,
+                )
+                && !lacks_key
+                && !history.is_revoked(current.leaf())
+                && keys.has_confined_key(current.spki_sha256())?
+                && let Some(reason) = history.refuse(change, &reason)
+            {
+                return Err(AcmeError::Untrusted(reason));
             }
             storage.install(certificates, &protected).map(|()| chain)
         };
@@ -634,6 +657,28 @@ impl AcmeClient {
             }
         })
         .await
+    }
+}
+
+/// Checks that the CA has issued what was ordered.
+pub(super) fn check_issued(
+    certificates: &[Vec<u8>],
+    key: &PublicKeyReply,
+    hosts: &[HostPattern],
+) -> Result<Chain, AcmeError> {
+    let chain = parse_chain(certificates)?;
+    if chain.spki().as_ref() != key.spki {
+        return Err(AcmeError::KeyMismatch);
+    }
+    let from = chain.not_before();
+    let until = chain.not_after();
+    let now = OffsetDateTime::now_utc();
+    if from > now + MAX_CLOCK_SKEW || until <= now {
+        return Err(AcmeError::NotValidNow { from, until });
+    }
+    match hosts.iter().find(|host| !chain.covers(host)) {
+        Some(host) => Err(AcmeError::NameMismatch(host.to_string())),
+        None => Ok(chain),
     }
 }
 

@@ -293,11 +293,16 @@ pub(crate) fn missing_intermediates(leaf: &X509Certificate<'_>) -> Option<String
 /// Whether the issuer is the root in `ca.pem` beside the file, where `hsm setup` puts its own CA.
 /// Clients must trust that root directly, so the chain is complete. Blocks.
 pub(crate) fn is_issued_by_own_root(leaf: &X509Certificate<'_>, file: &Path) -> bool {
-    let path = file.with_file_name("ca.pem");
-    let pem = file_io::call(&path, |path| keycore_files::read_secret(path, MAX_CERTIFICATE_FILE));
-    let roots = pem.ok().and_then(|pem| parse_pem(&pem, &path).ok()).unwrap_or_default();
+    let roots = own_roots(file);
     let root = roots.first().and_then(|der| parse(der).ok());
     root.is_some_and(|root| is_issued_by(leaf, &root) && is_issued_by(&root, &root))
+}
+
+/// Returns the certificates in `ca.pem` beside the file. Blocks.
+pub(super) fn own_roots(file: &Path) -> Vec<CertificateDer<'static>> {
+    let path = file.with_file_name("ca.pem");
+    let pem = file_io::call(&path, |path| keycore_files::read_secret(path, MAX_CERTIFICATE_FILE));
+    pem.ok().and_then(|pem| parse_pem(&pem, &path).ok()).unwrap_or_default()
 }
 
 /// Returns the organization and the common name of the issuer, like "Let's Encrypt E6".

@@ -2,6 +2,7 @@
 
 mod absent;
 mod cluster;
+mod replacement;
 mod sample;
 mod survey;
 
@@ -21,6 +22,7 @@ use tokio::sync::{OnceCell, Semaphore};
 
 use crate::certs::chain::Chain;
 use crate::certs::files::LoadedCertificate;
+use crate::certs::history::History;
 use crate::config::{HostPattern, Rate};
 use crate::file_io;
 use crate::metrics::{Lookup, Lookups};
@@ -99,6 +101,7 @@ enum Source {
 pub(crate) struct CertificateDirectory {
     source: Source,
     keys: Arc<dyn KeySource>,
+    history: Mutex<History>,
     start: Instant,
     hasher: RandomState,
     shards: [Mutex<Shard>; SHARDS],
@@ -157,6 +160,7 @@ impl CertificateDirectory {
         Self {
             source,
             keys,
+            history: Mutex::default(),
             start: Instant::now(),
             hasher: RandomState::new(),
             shards: std::array::from_fn(|_| Mutex::new(Shard::new())),
@@ -293,8 +297,11 @@ impl CertificateDirectory {
             Source::Files(path) => (self.read(path, host, previous.clone()).await, None),
             Source::Cluster(cluster) => cluster.fetch(host, &self.keys, previous.clone()).await,
         };
+        let (outcome, previous) = self.admit(host, outcome, previous).await;
         let is_usable = outcome.is_ok();
-        let rejected = outcome.as_ref().err().cloned();
+        // A lookup in the cluster also fails without an engine, which is a finding of its own.
+        let is_answered = self.path().is_some() || revision.is_some();
+        let rejected = outcome.as_ref().err().filter(|_| is_answered).cloned();
         self.lookups.count(match &outcome {
             Ok(Some(_)) => Lookup::Read,
             Ok(None) => Lookup::Absent,
@@ -467,4 +474,4 @@ pub(crate) fn host_from_file_name(file_name: &str) -> Option<HostPattern> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -17,7 +17,7 @@ use crate::config::HostPattern;
 use crate::file_loader::FileLoader;
 use crate::signing::engine_keys::algorithm;
 use crate::signing::keys::{KeyError, KeySource};
-use crate::signing::{BudgetedKey, ProofError, Side};
+use crate::signing::{BudgetedKey, Side};
 
 /// The certificates of one configuration, by file.
 #[derive(Default)]
@@ -31,7 +31,7 @@ pub(crate) struct LoadedCertificate {
     pub(crate) certified_key: Arc<CertifiedKey>,
     /// The validity period of the leaf certificate.
     pub(crate) validity: Validity,
-    expiring_issuers: Box<[Dependency]>,
+    pub(super) expiring_issuers: Box<[Dependency]>,
     pub(crate) defects: Defects,
     /// The certificate's names. Empty for a certificate from a directory, which is only used for
     /// the name that it was looked up for.
@@ -63,8 +63,6 @@ pub(crate) enum HostCertificateError {
     NameMismatch { path: PathBuf, host: HostPattern, names: String },
     #[error("{}: {}", .0.display(), .1)]
     Unusable(PathBuf, Problem),
-    #[error("{}: {source}", .path.display())]
-    TestSignature { path: PathBuf, source: ProofError },
 }
 
 impl CertificateFiles {
@@ -165,12 +163,11 @@ impl LoadedCertificate {
             return Err(HostCertificateError::InvalidFile(path.to_owned(), max_size));
         }
         let chain = Chain::load(path).map_err(CertificateError::from)?;
-        let loaded = Self::for_host(&chain, path, host, keys, previous.map(|loaded| &**loaded))?;
+        let loaded = Self::for_host(&chain, path, host, keys)?;
         Ok(Some(Arc::new(Self { stamp, ..loaded })))
     }
 
-    /// Prepares `chain` as the host's replacement for `previous`. Blocks if the keys differ. `path`
-    /// is used in error messages.
+    /// Prepares `chain` for a host. `path` is used in error messages.
     ///
     /// # Errors
     ///
@@ -180,7 +177,6 @@ impl LoadedCertificate {
         path: &Path,
         host: &HostPattern,
         keys: &dyn KeySource,
-        previous: Option<&Self>,
     ) -> Result<Self, HostCertificateError> {
         if chain.defects.is_leaf_misplaced {
             return Err(HostCertificateError::Unusable(path.to_owned(), Problem::LeafNotFirst));
@@ -191,63 +187,7 @@ impl LoadedCertificate {
             let names = abbreviate_names(chain.names());
             return Err(HostCertificateError::NameMismatch { path, host, names });
         }
-        let loaded = Self { names: Box::default(), ..Self::new(chain, None, keys)? };
-        let loaded = previous.and_then(|it| loaded.with_trust_from(it)).unwrap_or(loaded);
-        if let Some(previous) = previous {
-            loaded.check_replacement(previous, path, host, keys)?;
-        }
-        Ok(loaded)
-    }
-
-    /// Returns a copy whose chain is judged by that of `previous`, if it is ambiguous or shorter.
-    pub(crate) fn with_trust_from(&self, previous: &Self) -> Option<Self> {
-        let before = &previous.defects;
-        let has_worked = before.wrong_issuer.is_none() || before.is_issuer_trusted;
-        let is_ambiguous = self.defects.is_ambiguous();
-        let is_shorter = before.is_shortened
-            || self.certified_key.cert.len() < previous.certified_key.cert.len();
-        let needs_comparison = if is_ambiguous { has_worked } else { is_shorter };
-        let mut copy = (needs_comparison && !std::ptr::eq(self, previous)).then(|| self.clone())?;
-        let [new, old] = [self, previous].map(|it| {
-            Vec::from_iter(it.certified_key.cert.iter().filter_map(|der| parse(der).ok()))
-        });
-        if is_ambiguous {
-            copy.defects.compare(&new, &old);
-        } else {
-            copy.defects.gap = Some(before.lost_by(&new, &old)?.into());
-            copy.defects.is_shortened = true;
-        }
-        Some(copy)
-    }
-
-    /// Fails if this certificate is worse for clients than `previous`, which has not expired.
-    fn check_replacement(
-        &self,
-        previous: &Self,
-        path: &Path,
-        host: &HostPattern,
-        keys: &dyn KeySource,
-    ) -> Result<(), HostCertificateError> {
-        let now = OffsetDateTime::now_utc();
-        if previous.validity.not_after < now {
-            return Ok(());
-        }
-        let worst = |it: &Self| {
-            it.all_problems(Side::Server, &KnownKeys::default(), now).max_by_key(Problem::severity)
-        };
-        let tolerated = worst(previous).map_or(0, |problem| problem.severity());
-        if let Some(problem) = worst(self).filter(|problem| problem.severity() > tolerated) {
-            return Err(HostCertificateError::Unusable(path.to_owned(), problem));
-        }
-        if self.key == previous.key {
-            return Ok(());
-        }
-        let to_error =
-            |source| HostCertificateError::TestSignature { path: path.to_owned(), source };
-        match self.spki() {
-            Some(spki) => keys.prove(Side::Server, &spki, host.as_str()).map_err(to_error),
-            None => Ok(()),
-        }
+        Ok(Self { names: Box::default(), ..Self::new(chain, None, keys)? })
     }
 
     /// Loads the certificates that the previous process retained instead of those in the files,

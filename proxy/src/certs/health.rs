@@ -19,6 +19,7 @@ use crate::file_loader::{Effect, FileProblem};
 use crate::finding::{Finding, Kind};
 
 pub(crate) use defects::{Defects, is_issued_by, weak_signature};
+pub(super) use defects::{is_public, linked, missing_issuer};
 pub(crate) use dependency::Dependency;
 pub(crate) use known_keys::{KeyState, KnownKeys};
 pub(crate) use summary::{CurrentHealth, Expiry, Health, LoggedProblems, SiteProblem};

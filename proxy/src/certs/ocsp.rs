@@ -223,6 +223,15 @@ impl Staple {
     }
 }
 
+/// Whether one of a site's responses says that the leaf of `chain` is revoked. Blocks.
+pub(crate) fn is_revoked(site: &SiteSettings, chain: &[CertificateDer<'_>]) -> bool {
+    let Some(Ok(leaf)) = chain.first().map(|leaf| parse(leaf)) else { return false };
+    let files = site.ocsp.iter().filter_map(|path| OcspResponse::load(path).ok());
+    files
+        .flat_map(|it| it.responses)
+        .any(|it| it.status == Status::Revoked && it.matches(&leaf, None))
+}
+
 /// Reads a site's responses, and returns their [`problems`].
 pub(crate) fn inspect(site: &SiteSettings, chain: &Chain, now: OffsetDateTime) -> Vec<Problem> {
     let load = |path: &PathBuf| (path.clone(), OcspResponse::load(path).map(Arc::new));

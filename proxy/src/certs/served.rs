@@ -4,15 +4,22 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use time::OffsetDateTime;
+use time::{Duration, OffsetDateTime};
 
+use crate::certs::chain::parse;
 use crate::certs::files::{CertificateError, LoadedCertificate};
-use crate::certs::health::{KeyState, KnownKeys, Problem, key_type_problem, uncovered_site_hosts};
+use crate::certs::health::{
+    KeyState, KnownKeys, Problem, is_issued_by, key_type_problem, missing_issuer,
+    uncovered_site_hosts,
+};
+use crate::certs::history::{ChangeId, History};
 use crate::certs::interim::InterimCertificate;
 use crate::certs::retained::RetainedChain;
 use crate::certs::selection::Certificates;
+use crate::certs::validation::{self, Verdict};
 use crate::config::{HostPattern, SiteSettings};
 use crate::file_loader::{Effect, FileProblem};
+use crate::finding::Kind;
 use crate::signing::Side;
 
 /// A site's certificates from files, or the client certificate for an upstream.
@@ -63,6 +70,19 @@ type Impact = (u8, usize);
 
 /// The minimum impact of a certificate whose key has not made a test signature yet.
 const UNTESTED_KEY_IMPACT: Impact = (1, 0);
+
+/// The least impact of a certificate that clients refuse for all hosts.
+const REFUSED_IMPACT: Impact = (2, 0);
+
+/// This long before a certificate expires, a replacement needs no valid path: the trust store may
+/// be outdated. It is at most a tenth of the lifetime.
+const LAST_RESORT_PERIOD: Duration = Duration::HOUR;
+
+/// Why a replacement is worse for clients. `kind` gives the cause in one word.
+pub(crate) struct Objection {
+    pub(crate) kind: &'static str,
+    pub(crate) reason: String,
+}
 
 impl SiteCertificates {
     pub(crate) fn new(side: Side) -> Self {
@@ -157,13 +177,21 @@ impl SiteCertificates {
         all.map(|(path, it)| RetainedChain::new(path.clone(), &it.certified_key.cert))
     }
 
-    /// Whether a rejected replacement has become usable.
-    pub(crate) fn has_usable_replacement(&self, keys: &KnownKeys, now: OffsetDateTime) -> bool {
+    /// Whether a rejected replacement has become usable. Blocks.
+    pub(crate) fn has_usable_replacement(
+        &self,
+        history: &History,
+        keys: &KnownKeys,
+        now: OffsetDateTime,
+    ) -> bool {
         self.served.iter().any(|served| {
             let candidate =
                 served.rejected.as_ref().and_then(|rejected| rejected.candidate.as_ref());
             candidate.is_some_and(|candidate| {
-                candidate.may_replace(&served.as_candidate(self.side), keys, now)
+                let current = served.as_candidate(self.side);
+                let file = Some(&*served.path);
+                !candidate.awaits_proof(&current, keys, now)
+                    && candidate.clone().compare(&current, file, history, keys, now).is_ok()
             })
         })
     }
@@ -201,6 +229,11 @@ impl Candidate {
         Self { side, certificate: Arc::clone(certificate), name_problems }
     }
 
+    /// For a certificate that was looked up by its name.
+    pub(crate) fn from_lookup(certificate: Arc<LoadedCertificate>) -> Self {
+        Self { side: Side::Server, certificate, name_problems: Vec::new() }
+    }
+
     pub(crate) fn serve(
         self,
         path: &Path,
@@ -210,18 +243,92 @@ impl Candidate {
         ServedCertificate { path: path.to_owned(), certificate, name_problems, rejected }
     }
 
-    /// Whether this certificate's [`Impact`] on clients is no worse than that of `current`.
-    pub(crate) fn may_replace(
+    /// Whether this certificate's key must make a test signature before it replaces `current`.
+    pub(crate) fn awaits_proof(
         &self,
         current: &Self,
         keys: &KnownKeys,
         now: OffsetDateTime,
     ) -> bool {
-        let impact = match self.certificate.key_state(keys) {
-            KeyState::Unknown => self.impact(keys, now).max(UNTESTED_KEY_IMPACT),
-            _ => self.impact(keys, now),
+        matches!(self.certificate.key_state(keys), KeyState::Unknown)
+            && current.impact(keys, now) < UNTESTED_KEY_IMPACT
+    }
+
+    /// Decides whether this certificate, from `file`, may replace `current`. Blocks.
+    pub(crate) fn compare(
+        &mut self,
+        current: &Self,
+        file: Option<&Path>,
+        history: &History,
+        keys: &KnownKeys,
+        now: OffsetDateTime,
+    ) -> Result<(), Objection> {
+        let old = &*current.certificate;
+        let new = Arc::clone(&self.certificate.certified_key);
+        if new.cert == old.certified_key.cert {
+            let LoadedCertificate { defects, expiring_issuers, .. } =
+                Arc::make_mut(&mut self.certificate);
+            expiring_issuers.clone_from(&old.expiring_issuers);
+            defects.is_issuer_trusted |= old.defects.is_issuer_trusted;
+            defects.gap.clone_from(&old.defects.gap);
+            return Ok(());
+        }
+        let tolerated = current.impact(keys, now);
+        let verdict = if tolerated < REFUSED_IMPACT {
+            validation::judge(&new.cert, &old.certified_key.cert, file, self.side, now)
+        } else {
+            Verdict::Unknown
         };
-        impact <= current.impact(keys, now)
+        if matches!(verdict, Verdict::Valid) {
+            self.note_valid_path(old, now);
+        }
+        let lifetime = old.validity.not_after - old.validity.not_before;
+        let has_time = old.usable_until(keys) - now > LAST_RESORT_PERIOD.min(lifetime / 10);
+        let worst = self.problems(keys, now).max_by_key(Problem::severity);
+        let (kind, reason, change) =
+            match (worst.filter(|_| self.impact(keys, now) > tolerated), verdict) {
+                (None, Verdict::Refused { reason, change }) if has_time => {
+                    (Kind::BrokenChain, reason, Some(change))
+                }
+                (None, _) => return Ok(()),
+                (Some(Problem::BrokenChain(reason)), Verdict::Refused { change, .. }) => {
+                    (Kind::BrokenChain, reason.to_string(), Some(change))
+                }
+                // No handshake could succeed, so there is nothing to accept.
+                (Some(it @ (Problem::Key(_) | Problem::LeafNotFirst)), _) => {
+                    (it.kind(), it.to_string(), None)
+                }
+                (Some(it), _) => (it.kind(), it.to_string(), Some(ChangeId::new(&new.cert[0]))),
+            };
+        let reason = match change {
+            _ if history.is_revoked(&old.certified_key.cert[0]) => None,
+            Some(change) => history.refuse(change, &reason),
+            None => Some(reason),
+        };
+        reason.map_or(Ok(()), |reason| Err(Objection { kind: kind.label(), reason }))
+    }
+
+    /// Updates the chain's defects, after it has proved to be a valid replacement for `old`.
+    fn note_valid_path(&mut self, old: &LoadedCertificate, now: OffsetDateTime) {
+        // The path does without the expired certificates. A leaf alone is too little evidence.
+        if old.certified_key.cert.len() > 1 && !self.certificate.expiring_issuers.is_empty() {
+            for issuer in &mut Arc::make_mut(&mut self.certificate).expiring_issuers {
+                issuer.is_required &= !issuer.expiry.has_expired(now.unix_timestamp());
+            }
+        }
+        let new = Arc::clone(&self.certificate.certified_key);
+        let mut issuers = old.certified_key.cert.iter().skip(1).filter_map(|it| parse(it).ok());
+        if self.certificate.defects.wrong_issuer.is_some() {
+            Arc::make_mut(&mut self.certificate).defects.is_issuer_trusted = true;
+        } else if let [leaf] = &new.cert[..]
+            && let Ok(leaf) = parse(leaf)
+            && !old.defects.is_issuer_trusted
+            && issuers.any(|it| !is_issued_by(&it, &it))
+        {
+            // The previous chain shows only the name of the issuer, which may not be a root.
+            Arc::make_mut(&mut self.certificate).defects.gap =
+                missing_issuer(&[&leaf]).map(Arc::from);
+        }
     }
 
     fn impact(&self, keys: &KnownKeys, now: OffsetDateTime) -> Impact {

@@ -7,8 +7,8 @@ use std::process::ExitCode;
 use hsm_certs::AlternativeName;
 
 use super::service::Service;
-use crate::acme::{RenewError, Request, ordering_site};
-use crate::config::Config;
+use crate::acme::{Rehearsal, RenewError, Request, ordering_site};
+use crate::config::{AcmeUrl, Config};
 use crate::process::control::Store;
 use crate::signing::engine_keys::{EngineKeys, SettingsError};
 use crate::signing::keys::KeySource;
@@ -22,6 +22,13 @@ pub(crate) struct Options {
     /// Renew every site with cert = "acme".
     #[arg(long, conflicts_with = "hosts")]
     all: bool,
+    /// Order a certificate for a temporary key and discard it. What is served does not change.
+    #[arg(long)]
+    dry_run: bool,
+    /// The ACME directory for --dry-run [default: the site's, with Let's Encrypt's staging
+    /// environment in place of its production one].
+    #[arg(long, requires = "dry_run", value_name = "URL")]
+    directory: Option<AcmeUrl>,
     #[command(flatten)]
     service: Service,
 }
@@ -50,15 +57,14 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode, Box<dyn std::error::Err
         hosts.extend(names.into_iter().map(str::to_owned));
     }
     for host in &hosts {
-        let cluster = || -> Result<_, HostError> {
-            Ok(EngineKeys::from_settings(&config.hsm, config.timeouts.sign)?.objects())
+        let outcome = if options.dry_run {
+            rehearse(&config, host, options.directory.as_ref())
+        } else {
+            renew(&config, host)
         };
-        let request = Request::send(&config, host, cluster);
         // If a write fails, the exit code still gives the result.
-        let _ = match request.and_then(|request| Ok(request.wait()?)) {
-            Ok(not_after) => {
-                writeln!(std::io::stdout(), "{host}: renewed until {}", not_after.date())
-            }
+        let _ = match outcome {
+            Ok(text) => writeln!(std::io::stdout(), "{host}: {text}"),
             Err(error) => {
                 code = ExitCode::FAILURE;
                 writeln!(std::io::stderr(), "hsm-proxy: {host}: {error}")
@@ -66,4 +72,21 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode, Box<dyn std::error::Err
         };
     }
     Ok(code)
+}
+
+fn renew(config: &Config, host: &str) -> Result<String, Box<dyn std::error::Error>> {
+    let cluster = || -> Result<_, HostError> {
+        Ok(EngineKeys::from_settings(&config.hsm, config.timeouts.sign)?.objects())
+    };
+    Ok(format!("renewed until {}", Request::send(config, host, cluster)?.wait()?.date()))
+}
+
+fn rehearse(
+    config: &Config,
+    host: &str,
+    directory: Option<&AcmeUrl>,
+) -> Result<String, Box<dyn std::error::Error>> {
+    let keys = EngineKeys::from_settings(&config.hsm, config.timeouts.sign)?;
+    let directory = Rehearsal::new(config, &keys, host)?.run(config, &keys, directory)?;
+    Ok(format!("the dry run succeeded at {directory}; the certificate was discarded"))
 }

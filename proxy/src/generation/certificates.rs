@@ -12,13 +12,16 @@ use time::OffsetDateTime;
 
 use super::{Generation, SharedResources, SiteDirectory, StartError};
 use crate::certs::chain::{ChainError, names_cover};
-use crate::certs::cnsa2;
 use crate::certs::directory::CertificateDirectory;
 use crate::certs::files::{CertificateError, CertificateFiles, LoadedCertificate, pem_files};
-use crate::certs::health::{KeyState, Problem};
+use crate::certs::health::{KeyState, Problem, uncovered_site_hosts};
+use crate::certs::history::History;
 use crate::certs::interim::{CertificateIndex, InterimCertificate};
 use crate::certs::selection::{Certificates, NeverChosen};
-use crate::certs::served::{Candidate, RejectedReplacement, ServedCertificate, SiteCertificates};
+use crate::certs::served::{
+    Candidate, Objection, RejectedReplacement, ServedCertificate, SiteCertificates,
+};
+use crate::certs::{cnsa2, ocsp};
 use crate::config::{Config, Document, HostPattern, SiteSettings};
 use crate::file_loader::{Effect, FileLoader};
 use crate::outgoing::trust::TrustError;
@@ -40,6 +43,17 @@ struct Purpose<'a> {
     is_cnsa2: bool,
 }
 
+impl Generation {
+    /// Stores the chains that have changed since `previous`. Blocks.
+    pub(crate) fn record_certificates(&self, previous: Option<&Self>) {
+        let known = previous.filter(|it| it.history == self.history).map(|it| &it.recorded);
+        let changed = self.recorded.iter().filter(|(name, chain)| {
+            known.and_then(|it| it.get(*name)).is_none_or(|it| it.cert != chain.cert)
+        });
+        self.history.record(changed.map(|(name, it)| (name.clone(), Arc::clone(it))).collect());
+    }
+}
+
 impl Purpose<'_> {
     /// Checks the algorithms of a certificate from `path` against the preset.
     fn check(self, certificate: &LoadedCertificate, path: &Path) -> Result<(), ChainError> {
@@ -59,6 +73,9 @@ pub(super) struct CertificateLoader<'a> {
     /// The controller's configuration, whose certificates are in memory.
     document: Option<&'a Document>,
     pub(super) files: CertificateFiles,
+    pub(super) history: History,
+    /// The chosen chains, by their names in `history`.
+    pub(super) recorded: HashMap<String, Arc<CertifiedKey>>,
     pub(super) sites: BTreeMap<Box<str>, SiteCertificates>,
     /// Each upstream's client certificate.
     pub(super) client_certs: BTreeMap<Box<str>, SiteCertificates>,
@@ -90,6 +107,8 @@ impl<'a> CertificateLoader<'a> {
             loader,
             document: config.document().map(Arc::as_ref),
             files: CertificateFiles::default(),
+            history: History::default(),
+            recorded: HashMap::new(),
             sites: BTreeMap::new(),
             client_certs: BTreeMap::new(),
             directories: Vec::new(),
@@ -224,6 +243,7 @@ impl<'a> CertificateLoader<'a> {
             });
             build_certificates(&site).map_err(failed)
         })?;
+        site.served.iter().for_each(|served| self.record(purpose, served));
         let certificates = certificates.with_interim(&site.interim);
         self.sites.insert(settings.name().into(), site);
         Ok(certificates.with_ml_dsa_preferred(settings.prefer_ml_dsa))
@@ -399,6 +419,7 @@ impl<'a> CertificateLoader<'a> {
             CertificateError::Chain(source) => TrustError::from(source),
             CertificateError::Key(source) => source.into(),
         })?;
+        self.record(purpose, &served);
         let certified_key = Arc::clone(&served.certificate.certified_key);
         let certificates =
             SiteCertificates { served: vec![served], ..SiteCertificates::new(Side::Client) };
@@ -428,38 +449,76 @@ impl<'a> CertificateLoader<'a> {
         // With an empty file, a controller withdraws the certificate.
         let old = old.filter(|old| provided != Some("") && purpose.check(old, path).is_ok());
         let old = old.map(|old| Candidate::new(old, purpose.site));
-        let (candidate, old) = match (read, old) {
-            (Ok(read), None) => return Ok(Candidate::new(&read, purpose.site).serve(path, None)),
+        let (mut candidate, old) = match (read, old) {
+            (Ok(read), old) => (Candidate::new(&read, purpose.site), old),
             (Err(error), None) => return Err(error),
             (Err(error), Some(old)) => {
                 return Ok(old.serve(path, Some(RejectedReplacement::unreadable(&error))));
             }
-            (Ok(read), Some(old)) => {
-                let read = read.with_trust_from(&old.certificate).map_or(read, Arc::new);
-                (Candidate::new(&read, purpose.site), old)
-            }
         };
-        if Arc::ptr_eq(&candidate.certificate, &old.certificate) {
+        let is_in_service = old.is_some();
+        let old = old.or_else(|| self.earlier(path, purpose, &candidate.certificate));
+        let is_revoked = |old: &Candidate| {
+            purpose.site.is_some_and(|it| ocsp::is_revoked(it, &old.certificate.certified_key.cert))
+        };
+        let Some(old) = old.filter(|old| {
+            !Arc::ptr_eq(&candidate.certificate, &old.certificate) && !is_revoked(old)
+        }) else {
             return Ok(candidate.serve(path, None));
-        }
+        };
         let engine_error = self.verify_key(&candidate.certificate, purpose);
         let keys = &self.resources.known_keys;
         let now = OffsetDateTime::now_utc();
-        if candidate.may_replace(&old, keys, now) {
-            return Ok(candidate.serve(path, None));
-        }
-        let worst = candidate.problems(keys, now).max_by_key(Problem::severity);
-        let (kind, reason) = match (worst, engine_error) {
-            (Some(problem), _) if problem.severity() > 0 => {
-                (problem.kind().label(), problem.to_string())
+        let (kind, reason) = match candidate.compare(&old, Some(path), &self.history, keys, now) {
+            Err(Objection { kind, reason }) => (kind, reason),
+            Ok(()) if is_in_service && candidate.awaits_proof(&old, keys, now) => {
+                let reason = engine_error.map(|error| error.to_string());
+                (
+                    "unproven",
+                    reason.unwrap_or_else(|| "no engine has signed with its key yet".into()),
+                )
             }
-            (_, Some(error)) => ("unproven", error.to_string()),
-            // The only remaining reason is that no engine has signed with the key yet.
-            _ => ("unproven", "no engine has signed with its key yet".to_owned()),
+            Ok(()) => return Ok(candidate.serve(path, None)),
         };
         let reason = format!("{}: {reason}", path.display()).into();
         let problem = Problem::Stale { kind, reason };
         Ok(old.serve(path, Some(RejectedReplacement { problem, candidate: Some(candidate) })))
+    }
+
+    /// Returns the predecessor of a file's first certificate: the one from before the restart, or
+    /// the one that the site had while it waited for an order.
+    fn earlier(
+        &self,
+        path: &Path,
+        purpose: Purpose<'_>,
+        new: &LoadedCertificate,
+    ) -> Option<Candidate> {
+        let old = if let Some(previous) = self.previous {
+            let site = purpose.site.filter(|site| site.cert.is_acme())?;
+            let interim = &previous.site_certificates.get(site.name())?.interim;
+            // Another certificate's names are no reason to hold back the site's own.
+            let is_complete = uncovered_site_hosts(&new.names, site).is_empty();
+            Arc::clone(&interim.iter().find(|it| is_complete && it.hosts == site.host)?.certificate)
+        } else {
+            let chain = self.history.last_served(&self.history_name(purpose, path))?;
+            Arc::new(LoadedCertificate::new(&chain, None, &*self.resources.keys).ok()?)
+        };
+        let is_other = old.certified_key.cert != new.certified_key.cert;
+        (is_other && purpose.check(&old, path).is_ok()).then(|| Candidate::new(&old, purpose.site))
+    }
+
+    fn record(&mut self, purpose: Purpose<'_>, served: &ServedCertificate) {
+        let name = self.history_name(purpose, &served.path);
+        self.recorded.insert(name, Arc::clone(&served.certificate.certified_key));
+    }
+
+    /// A site's only file keeps its history if its path changes, unless a controller provides it:
+    /// the new one may belong to another tenant.
+    fn history_name(&self, purpose: Purpose<'_>, path: &Path) -> String {
+        if self.document.is_none() && purpose.site.is_some_and(|it| it.cert.files().len() == 1) {
+            return purpose.name.to_owned();
+        }
+        format!("{} from {}", purpose.name, path.display())
     }
 
     /// Makes a test signature with the key of a replacement certificate. Returns the error if no
@@ -509,6 +568,7 @@ impl<'a> CertificateLoader<'a> {
     ) -> Result<Arc<CertificateDirectory>, StartError> {
         let key = path.map(Path::to_owned);
         if let Some(known) = self.open_directories.get(&key) {
+            known.set_history(&self.history);
             return Ok(Arc::clone(known));
         }
         let SharedResources { keys, metrics, .. } = self.resources;
@@ -522,6 +582,7 @@ impl<'a> CertificateLoader<'a> {
                 CertificateDirectory::from_cluster(objects, keys, lookups)
             }
         };
+        directory.set_history(&self.history);
         self.open_directories.insert(key, Arc::clone(&directory));
         Ok(directory)
     }

@@ -9,16 +9,18 @@ use time::OffsetDateTime;
 
 use super::certificates::CertificateLoader;
 use super::{Generation, StartError};
-use crate::access::{PasswordFiles, PasswordLoader};
+use crate::access::{PasswordFiles, PasswordLoader, address_warnings};
 use crate::acme::AcmePlan;
 use crate::certs::files::LoadedCertificate;
 use crate::certs::health::{CurrentHealth, Dependency, KnownKeys, LoggedProblems};
+use crate::certs::history::History;
 use crate::certs::ocsp::Staple;
 use crate::certs::selection::Certificates;
 use crate::certs::served::SiteCertificates;
 use crate::challenges::Challenges;
 use crate::config::{Config, LogSettings, RouteRule, SiteSettings};
 use crate::file_loader::{Effect, FileLoader};
+use crate::finding::{Finding, Kind};
 use crate::http::alt_svc::AltSvc;
 use crate::http::headers::LoadBalancers;
 use crate::metrics::{GenerationGuard, Metrics};
@@ -109,6 +111,7 @@ impl SharedResources {
         let file_loader =
             FileLoader::new(previous.map(|previous| &previous.files)).with_document(config);
         let mut loader = CertificateLoader::new(self, previous, &file_loader, config);
+        loader.history = History::open(&config.acme.state_dir);
         let mut errors = Vec::new();
         let upstreams = upstreams(&mut loader, config, &mut errors);
         let passwords = self.password_files.loader();
@@ -128,6 +131,8 @@ impl SharedResources {
         }
         let CertificateLoader {
             files: certificates,
+            history,
+            recorded,
             sites: site_certificates,
             client_certs,
             directories,
@@ -136,7 +141,14 @@ impl SharedResources {
         let storage = files::root_warnings(config, &exposed)
             .into_iter()
             .chain(spool::directory_warning(config));
-        for warning in config.warnings().into_iter().chain(storage).chain(passwords.warnings()) {
+        let mut warnings = config.warnings();
+        warnings.extend(
+            storage.chain(passwords.warnings()).chain(address_warnings(config, &file_loader)),
+        );
+        let unprotected = config.ineffective_protections().into_iter();
+        let findings = unprotected.map(|(site, it)| Finding::warning(Kind::Unprotected, site, it));
+        // A reload logs them once it has succeeded.
+        for warning in warnings.iter().filter(|_| previous.is_none()) {
             tracing::warn!("{warning}");
         }
         let tls = Tls::new(&sites, &self.tickets).map_err(StartError::Tls)?;
@@ -164,7 +176,11 @@ impl SharedResources {
             acme: AcmePlan::from_config(config)
                 .map(|plan| Arc::new(plan.with_interim(config, &site_certificates))),
             certificates,
+            history,
+            recorded,
             files: file_loader.finish(),
+            warnings,
+            findings: findings.collect(),
             site_certificates,
             client_certs,
             directories,

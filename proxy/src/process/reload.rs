@@ -114,7 +114,8 @@ impl Reloader {
     /// affected, and connecting clients are not dropped.
     ///
     /// A file that can't be used keeps its last good version, or else fails only the site or route
-    /// that uses it.
+    /// that uses it. But if `config` adds it to a running site, the reload fails, unless it is for
+    /// the site's first login or `allow-file`.
     ///
     /// Blocks while loading files. Returns the changed configuration keys that take effect
     /// only after a restart.
@@ -274,6 +275,17 @@ impl Inner {
         let config = combined.as_ref().unwrap_or(&local);
         let previous = Arc::clone(&self.generation.borrow());
         let generation = self.resources.generation(config, Some(&previous), required)?;
+        if !matches!(required, Required::Nothing) {
+            let running = document.as_ref().and_then(|it| state.current.with_document(it).ok());
+            let rejection =
+                generation.check_new_files(config, running.as_ref().unwrap_or(&state.current));
+            if let Some(rejection) = rejection {
+                if let Some(partial) = rejection.partial {
+                    self.replace(state, partial, None, Required::Nothing)?;
+                }
+                return Err(rejection.error);
+            }
+        }
         let mut closed = state.listening.clone();
         let mut listening = Vec::new();
         let mut opened: Vec<(TcpListener, ListenerKind)> = Vec::new();
@@ -305,6 +317,10 @@ impl Inner {
             });
         }
         // From here on nothing can fail.
+        generation.record_certificates(Some(&*previous));
+        for warning in &generation.warnings {
+            tracing::warn!("{warning}");
+        }
         self.connections.resize(generation.limits.connections);
         self.fibers.resize(generation.limits.handshakes);
         self.resources.logged_problems.log_changes(&generation.health());

@@ -12,7 +12,7 @@ use keycore_wire::ObjectContent;
 use super::survey::{LatestSurvey, Survey};
 use super::{CertificateDirectory, LookupError, LookupResult, RECHECK_INTERVAL};
 use crate::certs::chain::Chain;
-use crate::certs::files::{CertificateError, LoadedCertificate};
+use crate::certs::files::LoadedCertificate;
 use crate::config::HostPattern;
 use crate::signing::keys::KeySource;
 use crate::signing::{Change, ChangeTracker, SharedObjects};
@@ -64,9 +64,7 @@ impl Cluster {
         let Some(label) = StoredSite::label(host.as_str()) else { return (Ok(None), None) };
         match self.objects.look_up(label).await {
             Ok(mut page) => match page.objects.pop() {
-                Some(site) => {
-                    (load(&site.content, host, keys, previous).await, Some(page.revision))
-                }
+                Some(site) => (load(&site.content, host, keys, previous), Some(page.revision)),
                 None => (Ok(None), Some(page.revision)),
             },
             Err(error) => (Err(unusable(error)), None),
@@ -120,7 +118,7 @@ fn invalidate(directory: &CertificateDirectory, change: &Change) {
     }
 }
 
-async fn load(
+fn load(
     content: &ObjectContent,
     host: &HostPattern,
     keys: &Arc<dyn KeySource>,
@@ -139,17 +137,9 @@ async fn load(
     if previous.as_ref().is_some_and(|cached| cached.certified_key.cert == certificates) {
         return Ok(previous);
     }
-    let may_block = previous.is_some();
-    let host = host.clone();
-    let keys = Arc::clone(keys);
-    let load = move || {
-        let origin = Path::new("the cluster");
-        let chain = Chain::from_der(certificates, origin).map_err(CertificateError::from)?;
-        LoadedCertificate::for_host(&chain, origin, &host, &*keys, previous.as_deref())
-    };
-    // A replacement key must pass a test signature first, which blocks.
-    let loaded =
-        if may_block { tokio::task::spawn_blocking(load).await.map_err(unusable)? } else { load() };
+    let origin = Path::new("the cluster");
+    let chain = Chain::from_der(certificates, origin).map_err(unusable)?;
+    let loaded = LoadedCertificate::for_host(&chain, origin, host, &**keys);
     loaded.map(|loaded| Some(Arc::new(loaded))).map_err(unusable)
 }
 

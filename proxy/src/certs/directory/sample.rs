@@ -22,6 +22,10 @@ const MAX_ENTRIES: usize = 64;
 /// A certificate is in use until this long after its cache entry has expired.
 const IN_USE_PERIOD: Duration = Duration::from_hours(1);
 
+/// The limits of one call of [`CertificateDirectory::recheck_problems`].
+const MAX_RECHECKS: usize = 256;
+const RECHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Certificates that clients accept.
 #[derive(Default)]
 pub(crate) struct Sample {
@@ -59,15 +63,52 @@ impl CertificateDirectory {
         [self.absent_files(), self.unusable_files(), broken, self.expiry_warnings(now)].concat()
     }
 
+    /// Looks up the names that have warnings again, so that a repair needs no visitor. Blocks. The
+    /// cluster announces its changes instead.
+    pub(crate) fn recheck_problems(&self, now: OffsetDateTime) {
+        let elapsed = self.start.elapsed();
+        let is_due = |expires: Duration| (expires..expires + IN_USE_PERIOD).contains(&elapsed);
+        let keys = KnownKeys::default();
+        let mut due = Vec::new();
+        for shard in self.shards.iter().filter(|_| self.path().is_some()) {
+            let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
+            let kept = shard.cached.iter().filter(|(_, it)| {
+                let problem = || it.certificate.all_problems(Side::Server, &keys, now).next();
+                is_due(it.expires) && (it.rejected.is_some() || problem().is_some())
+            });
+            due.extend(kept.map(|(host, it)| (it.expires, host.clone())));
+            let refused =
+                shard.negative.iter().filter(|(_, it)| is_due(it.expires) && it.reason.is_some());
+            due.extend(refused.map(|(host, it)| (it.expires, host.clone())));
+        }
+        due.sort_by_key(|(expires, _)| *expires);
+        if !due.is_empty()
+            && let Ok(runtime) = crate::runtime::new("recheck")
+        {
+            let lookups = async {
+                for (_, host) in due.iter().take(MAX_RECHECKS) {
+                    let _is_cached = self.find_exact(host).await;
+                }
+            };
+            let _continues_later =
+                runtime.block_on(async { tokio::time::timeout(RECHECK_TIMEOUT, lookups).await });
+            // A read may still be blocked.
+            runtime.shutdown_background();
+        }
+    }
+
     fn unusable_files(&self) -> Vec<Problem> {
         let elapsed = self.start.elapsed();
         let mut found = Vec::new();
-        // A lookup in the cluster also fails without an engine, which is a finding of its own.
-        for shard in self.shards.iter().filter(|_| self.path().is_some()) {
+        for shard in &self.shards {
             let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
             let kept = shard.cached.iter().map(|(host, it)| (host, &it.rejected, it.expires));
             let refused = shard.negative.iter().map(|(host, it)| (host, &it.reason, it.expires));
+            // A lookup in the cluster also fails without an engine, which is a finding of its own.
+            let refused = refused.filter(|_| self.path().is_some());
             let problems = refused.chain(kept).filter_map(|(host, error, expires)| match error {
+                // The cluster has announced a change.
+                _ if expires.is_zero() && self.path().is_none() => None,
                 Some(LookupError::Unusable(reason)) if elapsed < expires + IN_USE_PERIOD => {
                     Some(Problem::Lookup(format!("{host}: {reason}").into()))
                 }

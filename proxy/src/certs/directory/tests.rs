@@ -9,7 +9,7 @@ use super::*;
 use crate::signing::keys::KeyError;
 
 /// A key source that accepts every key, but can't sign.
-struct AllKeys;
+pub(in crate::certs) struct AllKeys;
 
 #[derive(Debug)]
 struct NoopKey;

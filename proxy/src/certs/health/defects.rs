@@ -10,7 +10,7 @@ use x509_parser::public_key::PublicKey;
 
 use super::{Problem, format_time};
 use crate::certs::chain::missing_intermediates;
-use crate::certs::system_roots;
+use crate::certs::{system_roots, validation};
 use crate::signing::Side;
 
 /// The OID of the TLS feature extension, and its value for `status_request` (RFC 7633).
@@ -27,15 +27,13 @@ pub(crate) struct Defects {
     pub(crate) is_leaf_misplaced: bool,
     /// Describes intermediates that don't belong to the leaf.
     pub(in crate::certs) wrong_issuer: Option<Arc<str>>,
-    /// Whether clients are known to trust the leaf's issuer, so that those are merely superfluous.
+    /// Whether clients may trust the leaf's issuer, so that those are merely superfluous.
     pub(in crate::certs) is_issuer_trusted: bool,
     /// Describes a path that may end too early: beside a CA that does not continue it, below the
     /// end of the previous chain, or, for a public CA, below its root.
     pub(crate) gap: Option<Arc<str>>,
-    /// Whether the previous chain had the missing intermediate, and clients need it.
-    is_gap_proven: bool,
-    /// Whether only an earlier, longer chain shows the gap.
-    pub(in crate::certs) is_shortened: bool,
+    /// Describes a CA's constraint that the chain violates, if a server presents it.
+    violation: Option<Arc<str>>,
     /// Whether the leaf requires a stapled OCSP response (RFC 7633).
     pub(crate) must_staple: bool,
     /// When the leaf's issuer becomes valid, if that is later than for the leaf.
@@ -57,6 +55,10 @@ impl Defects {
         let valid_from = |it: &X509Certificate<'_>| it.validity().not_before.to_datetime();
         let issuers = others.iter().filter(|other| is_issued_by(leaf, other));
         let wrong_issuer = wrong_issuer(leaf, others).map(Arc::from);
+        // After a move to another private CA, the file may still have the previous root.
+        let is_other_root = |it: &X509Certificate<'_>| {
+            is_issued_by(it, it) && !is_same_name(it.subject(), leaf.issuer())
+        };
         let gap = upper_gap(leaf, others).or_else(|| public_gap(leaf, others));
         let weak = weak_signature(1, leaf).or_else(|| {
             (2..).zip(others).find_map(|(number, it)| {
@@ -65,11 +67,12 @@ impl Defects {
         });
         Self {
             is_leaf_misplaced: leaf.is_ca() && !has_names && others.iter().any(is_leaf),
-            is_issuer_trusted: wrong_issuer.is_some() && system_roots::contains(leaf.issuer()),
+            is_issuer_trusted: wrong_issuer.is_some()
+                && (system_roots::contains(leaf.issuer())
+                    || (!is_public(leaf) && others.iter().all(is_other_root))),
             wrong_issuer,
             gap: gap.map(Arc::from),
-            is_gap_proven: false,
-            is_shortened: false,
+            violation: validation::violation(&linked(leaf, others)).map(Arc::from),
             must_staple: leaf.extensions().iter().any(|it| {
                 it.oid.as_bytes() == TLS_FEATURE && it.value.starts_with(&STATUS_REQUEST)
             }),
@@ -80,67 +83,6 @@ impl Defects {
             excludes_servers: purposes.is_some_and(|it| !it.server_auth),
             excludes_clients: purposes.is_some_and(|it| !it.client_auth && !it.any),
         }
-    }
-
-    /// Whether the chain may be either incomplete or usable.
-    pub(in crate::certs) fn is_ambiguous(&self) -> bool {
-        (self.wrong_issuer.is_some() && !self.is_issuer_trusted) || self.gap.is_some()
-    }
-
-    /// Judges an [ambiguous](Self::is_ambiguous) `chain` by the working one that it replaces.
-    pub(in crate::certs) fn compare(
-        &mut self,
-        chain: &[X509Certificate<'_>],
-        previous: &[X509Certificate<'_>],
-    ) {
-        let ([leaf, others @ ..], [old_leaf, old_others @ ..]) = (chain, previous) else { return };
-        let old_path = path(old_leaf, old_others);
-        let was_sent = |certificate: &X509Certificate<'_>| {
-            let mut intermediates = old_path.iter().filter(|it| !is_issued_by(it, it));
-            intermediates.any(|it| it.validity().is_valid() && is_issued_by(certificate, it))
-        };
-        if self.wrong_issuer.is_none() {
-            // A public CA never issues from its root. Without a wrong CA in its place, any other
-            // missing certificate may be the cross-signature of a root that clients have.
-            self.is_gap_proven = match path(leaf, others)[..] {
-                [_, .., top] => was_sent(top) && upper_gap(leaf, others).is_some(),
-                _ => is_public(leaf) && old_path.len() > 1,
-            };
-            return;
-        }
-        let has_same_root =
-            old_path.last().is_some_and(|top| is_same_name(top.issuer(), leaf.issuer()));
-        // Another private CA may issue from its root. A public one never does.
-        let is_known =
-            |name: &X509Name<'_>| old_path.iter().any(|it| is_same_name(it.issuer(), name));
-        let is_other_private_ca = !chain.iter().any(|it| is_known(it.issuer()))
-            && !others.iter().any(|it| is_same_name(it.subject(), leaf.issuer()))
-            && !is_public(leaf);
-        self.is_issuer_trusted |= has_same_root || is_other_private_ca;
-    }
-
-    /// Describes an intermediate that `chain` has lost. `self` belongs to `previous`.
-    pub(in crate::certs) fn lost_by(
-        &self,
-        chain: &[X509Certificate<'_>],
-        previous: &[X509Certificate<'_>],
-    ) -> Option<String> {
-        let ([leaf, others @ ..], [old_leaf, old_others @ ..]) = (chain, previous) else {
-            return None;
-        };
-        let new_path = path(leaf, others);
-        // A root may be dropped.
-        let mut sent = old_others.iter().filter(|it| !is_issued_by(it, it));
-        let is_lost = if let [_, .., top] = new_path[..] {
-            let old_top = path(old_leaf, old_others).pop()?;
-            sent.any(|it| it.validity().is_valid() && is_issued_by(top, it))
-                || (self.is_shortened && is_same_name(old_top.issuer(), top.issuer()))
-        } else {
-            !others.iter().any(|it| it.is_ca())
-                && !self.is_issuer_trusted
-                && (self.is_shortened || sent.next().is_some())
-        };
-        is_lost.then(|| missing_issuer(&new_path))?
     }
 
     /// Returns the first defect for a certificate that is presented by `side`.
@@ -159,7 +101,7 @@ impl Defects {
             _ if self.is_issuer_trusted => {
                 return self.wrong_issuer.clone().map(Problem::NoIntermediates);
             }
-            _ if self.is_gap_proven => self.gap.clone()?,
+            Side::Server if self.violation.is_some() => self.violation.clone()?,
             _ => match (&self.wrong_issuer, self.issuer_valid_from.filter(|from| now < *from)) {
                 (Some(reason), _) => Arc::clone(reason),
                 (None, Some(from)) => {
@@ -221,10 +163,6 @@ fn is_same_name(one: &X509Name<'_>, other: &X509Name<'_>) -> bool {
 /// Describes a file that has CA certificates, none of which leads on from the leaf. Clients accept
 /// any order (RFC 8446, section 4.4.2), and may have their own path above the leaf's issuer.
 fn wrong_issuer(leaf: &X509Certificate<'_>, others: &[X509Certificate<'_>]) -> Option<String> {
-    let mut issuers = others.iter().filter(|other| is_issued_by(leaf, other)).peekable();
-    if issuers.peek().is_some() && issuers.all(|it| !it.is_ca() && !is_issued_by(it, it)) {
-        return Some(format!("the certificate of \"{}\" is not a CA's", leaf.issuer()));
-    }
     let (index, ca) = others.iter().enumerate().find(|(_, other)| other.is_ca())?;
     // If the leaf's issuer has also issued a CA, it may be the root that clients trust.
     let is_linked = |other: &X509Certificate<'_>| {
@@ -244,12 +182,12 @@ fn wrong_issuer(leaf: &X509Certificate<'_>, others: &[X509Certificate<'_>]) -> O
 }
 
 /// Returns the leaf and the certificates that lead on from it, the nearest first.
-fn path<'a, 'b>(
+pub(in crate::certs) fn linked<'a, 'b>(
     leaf: &'a X509Certificate<'b>,
-    others: &'a [X509Certificate<'b>],
+    others: impl IntoIterator<Item = &'a X509Certificate<'b>>,
 ) -> Vec<&'a X509Certificate<'b>> {
     let mut path = vec![leaf];
-    let mut rest: Vec<_> = others.iter().collect();
+    let mut rest: Vec<_> = others.into_iter().collect();
     let mut next = 0;
     while let Some(&certificate) = path.get(next) {
         path.extend(rest.extract_if(.., |it| is_issued_by(certificate, it)));
@@ -263,7 +201,7 @@ fn upper_gap(leaf: &X509Certificate<'_>, others: &[X509Certificate<'_>]) -> Opti
     if others.len() < 2 {
         return None;
     }
-    let path = path(leaf, others);
+    let path = linked(leaf, others);
     let top = path[1..].last()?;
     let is_related = |other: &X509Certificate<'_>| {
         path.iter().any(|it| is_same_name(it.issuer(), other.issuer()))
@@ -281,12 +219,12 @@ fn upper_gap(leaf: &X509Certificate<'_>, others: &[X509Certificate<'_>]) -> Opti
 
 /// Describes the chain of a public CA that does not lead to one of the public roots.
 fn public_gap(leaf: &X509Certificate<'_>, others: &[X509Certificate<'_>]) -> Option<String> {
-    let path = is_public(leaf).then(|| path(leaf, others))?;
+    let path = is_public(leaf).then(|| linked(leaf, others))?;
     missing_issuer(&path).filter(|_| path.len() == 1 || system_roots::is_public())
 }
 
 /// Describes the issuer that would continue a path, unless it is complete.
-fn missing_issuer(path: &[&X509Certificate<'_>]) -> Option<String> {
+pub(in crate::certs) fn missing_issuer(path: &[&X509Certificate<'_>]) -> Option<String> {
     let top = path.last().filter(|_| !reaches_root(path))?;
     if path.len() == 1 {
         return missing_intermediates(top);
@@ -306,6 +244,6 @@ fn reaches_root(path: &[&X509Certificate<'_>]) -> bool {
 }
 
 /// Whether the leaf is in Certificate Transparency logs, which accept only public CAs.
-fn is_public(leaf: &X509Certificate<'_>) -> bool {
+pub(in crate::certs) fn is_public(leaf: &X509Certificate<'_>) -> bool {
     leaf.extensions().iter().any(|it| it.oid == OID_CT_LIST_SCT)
 }

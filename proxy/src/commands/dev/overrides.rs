@@ -74,6 +74,8 @@ pub(super) fn services(config: &mut Config) -> Vec<String> {
         ("limits.share-listen", config.limits.share_listen.take().is_some()),
         ("[traces]", has_remote_collector),
     ];
+    // The default directory has the history of the production proxy's certificates.
+    config.acme.state_dir = "/nonexistent/acme".into();
     services.iter().filter(|(_, was_on)| *was_on).map(|(name, _)| format!("{name} → off")).collect()
 }
 

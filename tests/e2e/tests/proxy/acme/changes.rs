@@ -11,7 +11,7 @@ use hsm_e2e::{
 use super::{HOST, ProxyProcess, TIMEOUT, public_key};
 
 /// Starts a staging and a production CA, and returns them with their `[acme]` tables.
-fn authorities(proxy: &ProxyProcess) -> [(Authority, String); 2] {
+pub(super) fn authorities(proxy: &ProxyProcess) -> [(Authority, String); 2] {
     ["staging", "production"].map(|name| {
         let directory = proxy.directory.join(name);
         fs::create_dir(&directory).unwrap();
@@ -38,7 +38,7 @@ impl ProxyProcess {
 
     /// Waits for a certificate other than `old`.
     #[track_caller]
-    fn await_new(&self, root: &Path, old: &str) -> String {
+    pub(super) fn await_new(&self, root: &Path, old: &str) -> String {
         wait::until("a new certificate is served", TIMEOUT, || {
             self.served(root).filter(|served| served != old)
         })

@@ -1,0 +1,121 @@
+//! Decides whether a certificate that was looked up replaces the host's previous one.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError};
+
+use time::OffsetDateTime;
+
+use super::{CertificateDirectory, LookupError, LookupResult, file_name};
+use crate::certs::files::LoadedCertificate;
+use crate::certs::health::{KeyState, KnownKeys};
+use crate::certs::history::History;
+use crate::certs::served::Candidate;
+use crate::config::HostPattern;
+use crate::signing::Side;
+use crate::signing::keys::KeySource;
+
+type Previous = Option<Arc<LoadedCertificate>>;
+
+impl CertificateDirectory {
+    pub(crate) fn set_history(&self, history: &History) {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner).clone_from(history);
+    }
+
+    /// Fails if the certificate that was `found` is worse for clients than the previous one. Also
+    /// returns that one, which comes from the history if it is not cached.
+    pub(super) async fn admit(
+        &self,
+        host: &HostPattern,
+        found: LookupResult<Arc<LoadedCertificate>>,
+        previous: Previous,
+    ) -> (LookupResult<Arc<LoadedCertificate>>, Previous) {
+        let history = self.history.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let new = match found {
+            Ok(new)
+                if new.as_ref().map(Arc::as_ptr) != previous.as_ref().map(Arc::as_ptr)
+                    && (previous.is_some() || history.is_stored()) =>
+            {
+                new
+            }
+            unchanged => return (unchanged, previous),
+        };
+        let mut replacement = Replacement {
+            host: host.clone(),
+            file: self.path().map(|directory| directory.join(file_name(host))),
+            keys: Arc::clone(&self.keys),
+            history,
+            previous: previous.clone(),
+        };
+        let permit = Arc::clone(&self.read_permits).acquire_owned().await;
+        let decided = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            (replacement.apply(new), replacement.previous)
+        });
+        decided.await.unwrap_or_else(|error| {
+            (Err(LookupError::Unusable(error.to_string().into())), previous)
+        })
+    }
+}
+
+struct Replacement {
+    host: HostPattern,
+    /// `None` in the cluster.
+    file: Option<PathBuf>,
+    keys: Arc<dyn KeySource>,
+    history: History,
+    previous: Previous,
+}
+
+impl Replacement {
+    fn apply(
+        &mut self,
+        new: Option<Arc<LoadedCertificate>>,
+    ) -> LookupResult<Arc<LoadedCertificate>> {
+        let origin = self.file.as_deref().unwrap_or(Path::new("the cluster"));
+        let name = format!("{} in {}", self.host, origin.display());
+        let Some(new) = new else {
+            self.history.forget(&name);
+            return Ok(None);
+        };
+        if self.previous.is_none()
+            && let Some(chain) = self.history.last_served(&name)
+        {
+            if chain.certificates() == new.certified_key.cert {
+                return Ok(Some(new));
+            }
+            let stored = LoadedCertificate::for_host(&chain, origin, &self.host, &*self.keys);
+            self.previous = stored.ok().map(Arc::new);
+        }
+        let mut new = Candidate::from_lookup(new);
+        let now = OffsetDateTime::now_utc();
+        if let Some(old) = self.previous.clone().filter(|it| now <= it.validity.not_after) {
+            let refused = |reason: &str| {
+                LookupError::Unusable(format!("{}: {reason}", origin.display()).into())
+            };
+            let known = KnownKeys::default();
+            let prove = |it: &LoadedCertificate| {
+                Some(known.prove(
+                    &*self.keys,
+                    Side::Server,
+                    &it.spki()?,
+                    it.key,
+                    self.host.as_str(),
+                ))
+            };
+            let has_new_key = new.certificate.key != old.key;
+            if has_new_key && let Some(Err(error)) = prove(&new.certificate) {
+                return Err(refused(&error.to_string()));
+            }
+            let old = Candidate::from_lookup(old);
+            if let Err(objection) =
+                new.compare(&old, self.file.as_deref(), &self.history, &known, now)
+                && !(has_new_key
+                    && matches!(prove(&old.certificate), Some(Ok(KeyState::Unusable(_)))))
+            {
+                return Err(refused(&objection.reason));
+            }
+        }
+        self.history.record(vec![(name, Arc::clone(&new.certificate.certified_key))]);
+        Ok(Some(new.certificate))
+    }
+}

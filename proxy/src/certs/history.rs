@@ -1,0 +1,194 @@
+//! Remembers the served chains and the operator's acceptances in `served` below `acme.state-dir`,
+//! so that a restart does not bring in a refused replacement.
+
+use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+use std::{fmt, fs};
+
+use rustls::sign::CertifiedKey;
+
+use crate::certs::chain::Chain;
+use crate::file_io;
+use crate::throttle::Throttle;
+
+/// Starts the name of the empty file in `acme.state-dir` that marks a certificate as revoked.
+pub(crate) const REVOKED_PREFIX: &str = "revoked+";
+
+/// How long an acceptance applies to the sites that make the same change.
+const ACCEPTANCE_PERIOD: Duration = Duration::from_hours(24);
+
+/// No copy is added below this free space, in bytes, because orders and audit logs need it.
+const MIN_FREE_SPACE: u64 = 32 << 20;
+
+static ERROR_LOG: LazyLock<Throttle> = LazyLock::new(Throttle::new);
+
+/// The stored history. The default one remembers nothing. All methods block.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(crate) struct History {
+    directory: Option<Arc<Path>>,
+}
+
+impl History {
+    /// Uses the directory as it is.
+    pub(crate) fn new(state_dir: &Path) -> Self {
+        Self { directory: Some(state_dir.join("served").into()) }
+    }
+
+    /// Creates the directory if that is possible.
+    pub(crate) fn open(state_dir: &Path) -> Self {
+        let history = Self::new(state_dir);
+        let created = history.call(|directory| {
+            let state_dir = directory.parent().unwrap_or(directory);
+            let mut existing = state_dir.ancestors().take(2).filter_map(|it| it.metadata().ok());
+            let owner = existing.next().ok_or(io::ErrorKind::NotFound)?.uid();
+            // Files of root would lock the service's user out of its own directory.
+            if rustix::process::geteuid().is_root() && owner != 0 {
+                return Err(io::ErrorKind::PermissionDenied.into());
+            }
+            fs::create_dir_all(directory)?;
+            rustix::fs::access(directory, rustix::fs::Access::WRITE_OK).map_err(io::Error::from)
+        });
+        created.map(|()| history).unwrap_or_default()
+    }
+
+    pub(crate) fn is_stored(&self) -> bool {
+        self.directory.is_some()
+    }
+
+    /// Returns the chain that was last recorded under this name.
+    pub(crate) fn last_served(&self, name: &str) -> Option<Chain> {
+        let file = file_name(name);
+        self.call(move |directory| Ok(Chain::load(&directory.join(file)).ok())).ok()?
+    }
+
+    /// Records served chains, each under its name.
+    pub(crate) fn record(&self, chains: Vec<(String, Arc<CertifiedKey>)>) {
+        let written = self.call(move |directory| {
+            chains.iter().try_for_each(|(name, chain)| {
+                let pem: String =
+                    chain.cert.iter().map(|der| hsm_certs::to_pem("CERTIFICATE", der)).collect();
+                let path = directory.join(file_name(name));
+                let space = rustix::fs::statvfs(directory).map_err(io::Error::from)?;
+                if space.f_bavail.saturating_mul(space.f_frsize) < MIN_FREE_SPACE && !path.exists()
+                {
+                    return Err(io::Error::from(io::ErrorKind::StorageFull));
+                }
+                write(&path, &pem)
+            })
+        });
+        if let (Err(error), Some(directory)) = (written, &self.directory)
+            && ERROR_LOG.admit().is_some()
+        {
+            tracing::warn!(%error, ?directory, "can't store a certificate for use after a restart");
+        }
+    }
+
+    pub(crate) fn forget(&self, name: &str) {
+        let file = file_name(name);
+        let _may_be_missing = self.call(move |directory| fs::remove_file(directory.join(file)));
+    }
+
+    /// Whether `hsm-proxy acme revoke` has revoked this certificate.
+    pub(crate) fn is_revoked(&self, leaf: &[u8]) -> bool {
+        let marker = revocation_marker(leaf);
+        self.call(move |directory| directory.with_file_name(marker).metadata()).is_ok()
+    }
+
+    /// Returns the message for a refused change, or `None` if the operator has accepted it.
+    pub(crate) fn refuse(&self, change: ChangeId, reason: &str) -> Option<String> {
+        let text = reason.to_owned();
+        let is_accepted = self.call(move |directory| {
+            let since = change.file(directory, "accepted").metadata().and_then(|it| it.modified());
+            if since.is_ok_and(|it| it.elapsed().unwrap_or_default() < ACCEPTANCE_PERIOD) {
+                return Ok(true);
+            }
+            write(&change.file(directory, "refused"), &text).map(|()| false)
+        });
+        match is_accepted {
+            Ok(true) => None,
+            Ok(false) => Some(format!(
+                "{reason}; if your clients accept it, run `hsm-proxy accept {change}`"
+            )),
+            Err(_) => Some(reason.to_owned()),
+        }
+    }
+
+    /// Accepts a change, and returns why it was refused. The error is `NotFound` if it never was.
+    pub(crate) fn accept(&self, change: ChangeId) -> io::Result<String> {
+        self.call(move |directory| {
+            let refused = change.file(directory, "refused");
+            let reason = keycore_files::read_to_string(refused, keycore_files::MAX_STATE_FILE)?;
+            replace(&change.file(directory, "accepted"), "").map(|()| reason)
+        })
+    }
+
+    fn call<T: Send + 'static>(
+        &self,
+        operation: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        file_io::call(self.directory.as_deref().ok_or(io::ErrorKind::NotFound)?, operation)
+    }
+}
+
+/// Identifies a refused change of certificates to the operator.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ChangeId(u64);
+
+impl ChangeId {
+    pub(super) fn new(description: &[u8]) -> Self {
+        let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, description);
+        Self(hash.as_ref().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes)))
+    }
+
+    fn file(self, directory: &Path, state: &str) -> PathBuf {
+        directory.join(format!("{self}.{state}"))
+    }
+}
+
+impl std::str::FromStr for ChangeId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        u64::from_str_radix(text, 16).map(Self).map_err(
+            |_| "expected the 16 hexadecimal digits from the message about the certificate",
+        )
+    }
+}
+
+impl fmt::Display for ChangeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+pub(crate) fn revocation_marker(leaf: &[u8]) -> String {
+    format!("{REVOKED_PREFIX}{}", fingerprint(leaf))
+}
+
+/// Returns 128 bits of the SHA-256 of `data`, in hexadecimal.
+pub(crate) fn fingerprint(data: &[u8]) -> String {
+    let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, data);
+    data_encoding::HEXLOWER.encode(&hash.as_ref()[..16])
+}
+
+fn file_name(name: &str) -> String {
+    format!("{}.crt", fingerprint(name.as_bytes()))
+}
+
+/// Replaces a file, unless it has this content.
+fn write(path: &Path, content: &str) -> io::Result<()> {
+    if keycore_files::read(path, content.len()).is_ok_and(|it| it == content.as_bytes()) {
+        return Ok(());
+    }
+    replace(path, content)
+}
+
+/// Follows no link in the file's place, because the caller may be root.
+fn replace(path: &Path, content: &str) -> io::Result<()> {
+    let mut file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(path))?;
+    file.write_all(content.as_bytes())?;
+    file.persist(path).map(drop).map_err(|error| error.error)
+}

@@ -1,0 +1,272 @@
+//! Compares the decisions about generated replacements with `openssl verify`.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+
+use hsm_hosts::tool;
+use proptest::prelude::*;
+use proptest::sample::select;
+use proptest::strategy::ValueTree;
+use proptest::test_runner::TestRunner;
+use rcgen::{
+    BasicConstraints, CertificateParams, CustomExtension, DnType, ExtendedKeyUsagePurpose,
+    GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, SignatureAlgorithm,
+};
+use time::{Duration, OffsetDateTime};
+
+use crate::certs::chain::Chain;
+use crate::certs::directory::tests::AllKeys;
+use crate::certs::files::LoadedCertificate;
+use crate::certs::health::KnownKeys;
+use crate::certs::history::{History, revocation_marker};
+use crate::certs::served::Candidate;
+use crate::signing::Side;
+use Edit::{
+    BadSignature, ClientsOnly, CriticalExtension, Excluded, Expired, ExpiredTwin, Future, Missing,
+    NoCertSign, NotCa, PathLength, Permitted, Plain, Rekeyed,
+};
+
+/// A change to an intermediate certificate.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Edit {
+    Plain,
+    Missing,
+    Expired,
+    ExpiredTwin,
+    Future,
+    Rekeyed,
+    NotCa,
+    NoCertSign,
+    ClientsOnly,
+    CriticalExtension,
+    BadSignature,
+    PathLength(u8),
+    Permitted(&'static str),
+    Excluded(&'static str),
+}
+
+const EDITS: &[Edit] = &[
+    Missing,
+    Expired,
+    ExpiredTwin,
+    Future,
+    Rekeyed,
+    NotCa,
+    NoCertSign,
+    ClientsOnly,
+    CriticalExtension,
+    BadSignature,
+    PathLength(0),
+    PathLength(1),
+    Permitted("a.test"),
+    Permitted("b.test"),
+    Excluded("a.test"),
+    Excluded("b.test"),
+];
+
+struct Ca {
+    params: CertificateParams,
+    key: KeyPair,
+}
+
+impl Ca {
+    fn new(name: &str, algorithm: &'static SignatureAlgorithm) -> Self {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.use_authority_key_identifier_extension = true;
+        Self { params, key: KeyPair::generate_for(algorithm).unwrap() }
+    }
+
+    fn root(&self) -> String {
+        self.params.self_signed(&self.key).unwrap().pem()
+    }
+
+    fn sign(&self, params: &CertificateParams, key: &KeyPair) -> rcgen::Certificate {
+        params.signed_by(key, &Issuer::from_params(&self.params, &self.key)).unwrap()
+    }
+
+    fn leaf(&self, days: i64) -> String {
+        let mut params = CertificateParams::new(["www.a.test".to_owned()]).unwrap();
+        params.use_authority_key_identifier_extension = true;
+        params.not_after = OffsetDateTime::now_utc() + Duration::days(days);
+        self.sign(&params, &KeyPair::generate().unwrap()).pem()
+    }
+
+    fn certify(&self, ca: &Self, edit: Edit) -> String {
+        let mut params = ca.params.clone();
+        let names = |name: &str| vec![GeneralSubtree::DnsName(name.to_owned())];
+        let constraints = |permitted_subtrees, excluded_subtrees| {
+            Some(NameConstraints { permitted_subtrees, excluded_subtrees })
+        };
+        match edit {
+            Plain => {}
+            Missing => return String::new(),
+            ExpiredTwin => return self.certify(ca, Expired) + &self.certify(ca, Plain),
+            Rekeyed => return self.sign(&params, &KeyPair::generate().unwrap()).pem(),
+            BadSignature => {
+                let mut der = self.sign(&params, &ca.key).der().to_vec();
+                *der.last_mut().unwrap() ^= 0x80;
+                return hsm_certs::to_pem("CERTIFICATE", &der);
+            }
+            Expired => params.not_after = OffsetDateTime::now_utc() - Duration::DAY,
+            Future => params.not_before = OffsetDateTime::now_utc() + Duration::DAY,
+            NotCa => params.is_ca = IsCa::ExplicitNoCa,
+            NoCertSign => params.key_usages = vec![KeyUsagePurpose::DigitalSignature],
+            ClientsOnly => params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth],
+            CriticalExtension => {
+                params.custom_extensions =
+                    vec![CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0])];
+                params.custom_extensions[0].set_criticality(true);
+            }
+            PathLength(max) => params.is_ca = IsCa::Ca(BasicConstraints::Constrained(max)),
+            Permitted(name) => params.name_constraints = constraints(names(name), Vec::new()),
+            Excluded(name) => params.name_constraints = constraints(Vec::new(), names(name)),
+        }
+        self.sign(&params, &ca.key).pem()
+    }
+}
+
+fn parse(pem: &str, home: &Path) -> Chain {
+    Chain::from_pem(pem.as_bytes(), &home.join("site.pem")).unwrap()
+}
+
+/// Returns why the proxy refuses `new`, this long from now.
+fn objection(new: &str, old: &str, home: &Path, later: Duration) -> Option<String> {
+    let load = |pem| LoadedCertificate::new(&parse(pem, home), None, &AllKeys).unwrap();
+    let [mut new, old] = [new, old].map(|pem| Candidate::from_lookup(Arc::new(load(pem))));
+    let now = OffsetDateTime::now_utc() + later;
+    let outcome = new.compare(
+        &old,
+        Some(&home.join("site.pem")),
+        &History::open(home),
+        &KnownKeys::default(),
+        now,
+    );
+    outcome.err().map(|it| it.reason)
+}
+
+/// Where the proxy can find the clients' root.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Root {
+    Nowhere,
+    InOldChain,
+    BesideFile,
+}
+
+fn compare_with_openssl(openssl: &Path, algorithm: &'static SignatureAlgorithm, cases: usize) {
+    let cas = ["root", "first", "second", "third"].map(|name| Ca::new(name, algorithm));
+    let [older, sibling] = ["older", "sibling"].map(|name| Ca::new(name, algorithm));
+    let root = &cas[0];
+    let cross_signs = [Missing, Expired, Plain].map(|edit| older.certify(root, edit));
+    let extras = [
+        &cross_signs[1..],
+        &[
+            root.root(),
+            older.root(),
+            root.certify(&sibling, Plain),
+            older.certify(&sibling, Expired),
+        ],
+    ]
+    .concat();
+    let strategy = (
+        prop::collection::vec(prop_oneof![Just(Plain), select(EDITS)], 0..=3),
+        prop::collection::vec(0..extras.len(), 0..=2),
+        select(vec![Root::Nowhere, Root::InOldChain, Root::BesideFile]),
+        0..cross_signs.len(),
+        0..6_usize,
+    );
+    let mut runner = TestRunner::deterministic();
+    let mut counts = [0, 0];
+    for _ in 0..cases {
+        let case = strategy.new_tree(&mut runner).unwrap().current();
+        let (edits, appended, place, cross_sign, rotation) = case.clone();
+        // Without the root, its signature can't be verified, and its valid cross-signature looks
+        // like a required intermediate.
+        if place == Root::Nowhere && (edits.first() == Some(&BadSignature) || cross_sign == 2) {
+            continue;
+        }
+        let directory = tempfile::tempdir().unwrap();
+        let home = directory.path();
+        let mut old = cas[3].leaf(30);
+        old.extend(cas.windows(2).rev().map(|pair| pair[0].certify(&pair[1], Plain)));
+        old += &cross_signs[cross_sign];
+        match place {
+            Root::Nowhere => {}
+            Root::InOldChain => old += &root.root(),
+            Root::BesideFile => fs::write(home.join("ca.pem"), root.root()).unwrap(),
+        }
+        let issuers =
+            cas.windows(2).zip(&edits).map(|(pair, edit)| pair[0].certify(&pair[1], *edit));
+        let mut others: Vec<_> =
+            issuers.rev().chain(appended.iter().map(|it| extras[*it].clone())).collect();
+        let rotation = rotation.min(others.len());
+        others.rotate_left(rotation);
+        let new = cas[edits.len()].leaf(90) + &others.concat();
+        fs::write(home.join("root.crt"), root.root()).unwrap();
+        fs::write(home.join("new.crt"), &new).unwrap();
+        let arguments = "verify -purpose sslserver -trusted root.crt -untrusted new.crt new.crt";
+        let oracle =
+            Command::new(openssl).args(arguments.split(' ')).current_dir(home).output().unwrap();
+        let refusal = objection(&new, &old, home, Duration::ZERO);
+        assert_eq!(refusal.is_none(), oracle.status.success(), "{case:?}: {refusal:?}, {oracle:?}");
+        counts[usize::from(refusal.is_some())] += 1;
+    }
+    assert!(counts.iter().all(|count| *count > cases / 5), "accepted and refused: {counts:?}");
+}
+
+#[test]
+#[ignore = "needs openssl"]
+fn replacements_are_judged_like_openssl_verify() {
+    compare_with_openssl(&tool::require("openssl"), &rcgen::PKCS_ECDSA_P256_SHA256, 400);
+}
+
+#[test]
+#[ignore = "needs openssl-4"]
+fn replacements_with_ml_dsa_are_judged_like_openssl_verify() {
+    compare_with_openssl(
+        &tool::from_environment("openssl-4", "openssl"),
+        &rcgen::PKCS_ML_DSA_44,
+        200,
+    );
+}
+
+fn authorities() -> [Ca; 4] {
+    ["root", "issuer", "new root", "new issuer"]
+        .map(|it| Ca::new(it, &rcgen::PKCS_ECDSA_P256_SHA256))
+}
+
+#[test]
+fn replacements_from_another_private_ca_need_only_a_valid_chain() {
+    let home = tempfile::tempdir().unwrap();
+    let [root, issuer, new_root, new_issuer] = authorities();
+    let old = issuer.leaf(30) + &root.certify(&issuer, Plain) + &root.root();
+    let below = |edit| new_issuer.leaf(90) + &new_root.certify(&new_issuer, edit);
+    for appended in [String::new(), root.root(), new_root.root()] {
+        let judge = |new: String| objection(&(new + &appended), &old, home.path(), Duration::ZERO);
+        // Alone, it can't be told from the leaf of a new intermediate.
+        assert_eq!(judge(new_root.leaf(90)).is_some(), appended.is_empty());
+        assert_eq!(judge(below(Plain)), None);
+        assert!(judge(below(Excluded("a.test"))).unwrap().contains("name constraints"));
+    }
+    // These need no predecessor to be noticed.
+    for edit in [Excluded("a.test"), ClientsOnly, NotCa, NoCertSign] {
+        let defects = parse(&below(edit), home.path()).defects;
+        assert!(defects.problem(Side::Server, OffsetDateTime::now_utc()).unwrap().is_error());
+    }
+}
+
+#[test]
+fn replacements_are_not_held_back_by_an_expiring_or_revoked_predecessor() {
+    let directory = tempfile::tempdir().unwrap();
+    let home = directory.path();
+    let [root, issuer, ..] = authorities();
+    let old = issuer.leaf(30) + &root.certify(&issuer, Plain);
+    let new = issuer.leaf(90);
+    assert!(objection(&new, &old, home, Duration::days(29)).is_some());
+    assert_eq!(objection(&new, &old, home, Duration::days(30) - Duration::minutes(30)), None);
+    fs::write(home.join(revocation_marker(parse(&old, home).leaf())), "").unwrap();
+    assert_eq!(objection(&new, &old, home, Duration::ZERO), None);
+}
