@@ -484,7 +484,9 @@ impl Client {
     /// Records a request that hyper refused.
     fn refused(&self, refusal: &Refusal) {
         let Refusal { status, reason, request } = refusal;
-        let mut record = self.recorder.begin(&self.connection, &request.clone().into_parts().0);
+        let head = request.clone().into_parts().0;
+        let mut record = self.recorder.begin(&self.connection, &head);
+        target::log_refused(self, &head, &mut record);
         record.set_status(status.as_u16());
         record.add_sent(refusal.answer().1);
         self.report_refusal(None, *status, reason);

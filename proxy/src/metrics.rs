@@ -46,7 +46,7 @@ pub(crate) use passthroughs::PassthroughResult;
 pub(crate) use quic::QuicEvent;
 pub(crate) use refusals::{RefusedConnection, RefusedRequest};
 pub(crate) use reloads::GenerationGuard;
-pub(crate) use requests::{SiteRequests, WorkerRequests};
+pub(crate) use requests::{ServerError, SiteRequests, WorkerRequests};
 pub(crate) use shared_limits::SharedLimitMessage;
 pub(crate) use shortages::Shortage;
 pub(crate) use signing_queue::QueuedHandshake;

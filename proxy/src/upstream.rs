@@ -13,6 +13,7 @@ mod by_name;
 mod checks;
 mod connect;
 mod endpoint;
+mod error_rate;
 #[cfg(test)]
 mod executor;
 mod fallback;
@@ -179,6 +180,26 @@ impl Group {
             let candidate = server.candidate(member, Affinity::default(), &tried.pools);
             member.weight > 0 && candidate.is_some_and(|it| it.rank == Rank::Up)
         })
+    }
+
+    /// Calls `decide` with the budget that pays for a retry after `failure`, and logs a refusal.
+    fn with_budget(
+        &self,
+        upstream: &ServerGroup,
+        failure: &ForwardError,
+        decide: impl FnOnce(&RetryBudget) -> Step,
+    ) -> Step {
+        if RetryBudget::exempts(failure) {
+            return decide(&RetryBudget::new());
+        }
+        let step = decide(&self.budget);
+        if self.budget.take_refusal()
+            && let Some(suppressed) = upstream.log_throttle.admit()
+        {
+            tracing::warn!(upstream = upstream.name(), reason = %failure, more_before = suppressed,
+                "not retried: the retry budget of 20% of requests is exhausted");
+        }
+        step
     }
 
     /// Logs that no server could be tried. Other failures are logged with their server.
@@ -401,9 +422,9 @@ impl Upstreams {
                     has_sibling,
                     may_restart: upstream.members.len() == 1,
                 };
-                let now = Instant::now();
-                let mut step =
-                    retries.decide(error.outcome, error.replay(), others, &group.budget, now);
+                let mut step = group.with_budget(upstream, &error.failure, |budget| {
+                    retries.decide(error.outcome, error.replay(), others, budget, Instant::now())
+                });
                 if step == Step::AwaitRestart {
                     let deadline = &mut tried.restart_deadline;
                     let wait =
@@ -413,6 +434,9 @@ impl Upstreams {
                 let has_waited = tried.restart_deadline.is_some();
                 let is_routine = endpoint.is_standby() || endpoint.is_gone() || has_waited;
                 let path = path.as_ref();
+                if let Some((record, path)) = record.zip(path) {
+                    record.is_dropped_scan.set(is_dropped_scan(&error.failure, path.path()));
+                }
                 match (step, error.response.take()) {
                     (Step::Stop, Some(response)) => {
                         if let Some(progress) = error.outgoing.and_then(|it| it.progress) {
@@ -445,6 +469,7 @@ impl Upstreams {
             }
             response.1.path = path;
             let status = response.0.status();
+            pool.count_response(status);
             let is_error = || status.is_server_error() || send::is_listed(pool, status);
             let cookie = match tried.session {
                 Session::Healthy => None,
@@ -535,22 +560,40 @@ fn record_failure(
     path: Option<&PathAndQuery>,
     has_others: bool,
 ) {
+    let path = path.map_or("", PathAndQuery::path);
     if failure.is_upstream_error() {
-        pool.log_failure(failure, path.map_or("", PathAndQuery::path));
+        pool.log_failure(failure, path);
+    }
+    if is_dropped_scan(failure, path) {
+        return;
+    }
+    if is_server_at_fault(pool, failure) {
+        pool.endpoint().error_rate.failed(failure);
     }
     update_health(upstream, pool, failure, has_others);
 }
 
-/// Counts a failure against the address's health if appropriate, and logs an ejection.
-fn update_health(upstream: &ServerGroup, pool: &Pool, failure: &ForwardError, has_others: bool) {
+/// Whether the server has dropped a request for a dotfile. Scanners send those by the hundred, and
+/// servers are commonly set up to drop them. Any other dropped request may be a crash.
+fn is_dropped_scan(failure: &ForwardError, path: &str) -> bool {
+    failure.is_dropped() && path.split('/').any(|it| it.starts_with('.') && it != ".well-known")
+}
+
+fn is_server_at_fault(pool: &Pool, failure: &ForwardError) -> bool {
     // A client must not eject a server by asking for a name that its certificate lacks.
     let may_be_wrong_name = pool.server().options.tls_name_follows_host
         && matches!(failure, ForwardError::UpstreamTls(_));
-    if !failure.affects_health() || may_be_wrong_name {
+    failure.affects_health() && !may_be_wrong_name
+}
+
+/// Counts a failure against the address's health if appropriate, and logs an ejection.
+fn update_health(upstream: &ServerGroup, pool: &Pool, failure: &ForwardError, has_others: bool) {
+    if !is_server_at_fault(pool, failure) {
         return;
     }
-    pool.endpoint().health.set_reason(failure);
-    let ejected = pool.endpoint().health.failed();
+    let health = &pool.endpoint().health;
+    health.set_reason(failure);
+    let ejected = if failure.is_dropped() { health.dropped() } else { health.failed() };
     if let Some(time) = ejected.filter(|_| has_others) {
         let server = &pool.server().url;
         let address = pool.server().addresses.name().and(pool.endpoint().address);

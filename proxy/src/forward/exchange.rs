@@ -29,7 +29,7 @@ use super::recorder::RequestRecord;
 use super::redirect;
 use super::response_body::{ResponseBody, Source, grpc};
 use super::stream::content_length;
-use super::target::{Target, add_missing_host, origin_form};
+use super::target::{Target, add_missing_host, log_refused, origin_form};
 use super::tunnel::Tunnel;
 use super::url_rewrite::UrlRewriter;
 use super::{Client, Role, buffering, no_content};
@@ -40,6 +40,7 @@ use crate::http::headers::{self, Framing, RequestHead};
 use crate::http::policy::HttpPolicy;
 use crate::http::respond::{self, ForwardError};
 use crate::http::variables::RequestInfo;
+use crate::metrics::ServerError;
 use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::connection::Protocol;
 use crate::sites::Site;
@@ -136,12 +137,14 @@ async fn forward(
     stall: &mut Duration,
 ) -> Result<Response<Source>, ForwardError> {
     let (mut parts, mut body) = request;
-    headers::check_request(&parts.headers)?;
+    headers::check_request(&parts.headers).inspect_err(|_| log_refused(client, &parts, record))?;
     if headers::exceeds_count(&parts.headers, client.forwarder.limits.headers) {
+        log_refused(client, &parts, record);
         return Err(ForwardError::TooManyHeaders);
     }
     let is_final_hop = parts.method == Method::OPTIONS && !may_be_forwarded(&mut parts.headers);
-    let target = Target::from_request(&parts)?;
+    let target =
+        Target::from_request(&parts).inspect_err(|_| log_refused(client, &parts, record))?;
     let site = client.site_for(target.host);
     // A CDN that redirects to HTTPS delivers HTTP-01 challenges over TLS.
     if let Some(ordering) = redirect::challenged_site(client, target.host, &parts)
@@ -233,12 +236,17 @@ async fn forward(
             grant.add_to_request(head);
         }
     };
+    if matches!(permit.answer(), Answer::Handler(_)) {
+        record.error = Some(ServerError::Deliberate);
+    }
     let servers = record.upstream();
     let servers = servers.as_deref();
     let context = RequestContext { client, site, permit: &permit, policy, info: &info, servers };
     let mut response = match respond(&context, parts, body, add_headers).await {
         Ok(response) => response,
         Err(failure) => {
+            let is_scan = servers.is_some_and(|it| it.is_dropped_scan.get());
+            record.error = is_scan.then_some(ServerError::Dropped);
             let failure = log_failure(client, Some(site.name()), failure);
             policy.error_response(&failure, version).map(Source::local)
         }

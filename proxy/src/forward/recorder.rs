@@ -16,7 +16,7 @@ use super::site_handle::SiteHandle;
 use crate::config::LogTarget;
 use crate::http::body::AbortReason;
 use crate::http::variables::RequestInfo;
-use crate::metrics::{Cut, Metrics, WorkerRequests};
+use crate::metrics::{Cut, Metrics, ServerError, WorkerRequests};
 use crate::observe::access_log::{AccessLog, Entry, RelayEntry, WorkerLog};
 use crate::observe::refused_requests::RefusedRequests;
 use crate::observe::traces::{HandshakeRecord, RequestTrace, Tracer};
@@ -44,6 +44,8 @@ pub(crate) struct Recorder {
 pub(crate) struct RequestRecord {
     requests: Rc<WorkerRequests>,
     status: Option<u16>,
+    /// The cause of a 5xx status, if the status does not tell it.
+    pub(crate) error: Option<ServerError>,
     bytes: u64,
     /// Why the response was aborted, if it was.
     abort_reason: Option<AbortReason>,
@@ -116,6 +118,14 @@ impl Recorder {
             let own = target.path().and_then(|path| self.site_logs.get(path));
             let shared = self.access_log.as_ref().filter(|_| !matches!(target, LogTarget::Off));
             log_data.access_log = own.or(shared).cloned();
+        }
+    }
+
+    /// Logs a request under a site without counting it there.
+    pub(crate) fn log_under(&self, record: &mut RequestRecord, site: Rc<SiteHandle>) {
+        self.select_log(record, &site.http.access_log);
+        if let Some(log_data) = &mut record.log_data {
+            log_data.site = Some(site);
         }
     }
 
@@ -193,6 +203,7 @@ impl Recorder {
         RequestRecord {
             requests: Rc::clone(&self.no_site),
             status: None,
+            error: None,
             bytes: 0,
             abort_reason: None,
             start: is_timed.then(Instant::now),
@@ -249,6 +260,9 @@ impl RequestRecord {
     /// Sets the status of the response.
     pub(crate) fn set_status(&mut self, status: u16) {
         self.status = Some(status);
+        if let Some(error) = ServerError::from_status(status) {
+            self.requests.counts.errors.count(self.error.unwrap_or(error));
+        }
     }
 
     /// Records that the response was aborted.

@@ -8,6 +8,7 @@ use http::uri::{PathAndQuery, Uri};
 use http::{HeaderValue, Method, Version};
 
 use super::Client;
+use super::recorder::RequestRecord;
 use crate::http::respond::ForwardError;
 use crate::peers::connection::ClientConnection;
 
@@ -93,6 +94,17 @@ pub(super) fn add_missing_host(client: &Client, request: &mut Parts) {
     });
     if let Some(host) = host.and_then(|host| HeaderValue::try_from(host).ok()) {
         request.headers.insert(HOST, host);
+    }
+}
+
+/// Selects the access log for a request that is refused before its site is known. It is that of the
+/// site that the request names, or else its handshake.
+#[cold]
+pub(super) fn log_refused(client: &Client, request: &Parts, record: &mut RequestRecord) {
+    let header = request.headers.get(HOST).and_then(|it| host_of(it.to_str().ok()?));
+    let hosts = [request.uri.host().and_then(host_of), header, client.connection.sni.as_deref()];
+    if let Some(site) = hosts.into_iter().flatten().find_map(|host| client.site_for(host).ok()) {
+        client.recorder.log_under(record, site);
     }
 }
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{
+    ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS,
     ALLOW, CONTENT_RANGE, CONTENT_TYPE, HeaderValue, LINK, RETRY_AFTER, SET_COOKIE,
     STRICT_TRANSPORT_SECURITY, VARY, WWW_AUTHENTICATE,
 };
@@ -264,12 +265,15 @@ impl HttpPolicy {
     }
 
     /// Returns the error page that replaces an upstream's response. It keeps the headers that
-    /// belong to the status or the session.
+    /// belong to the status or the session, and those that let another origin read it.
     #[cold]
     pub(crate) fn intercept<B>(&self, upstream: &Response<B>) -> Response<Bytes> {
         let failure = ForwardError::UpstreamStatus(upstream.status());
         let mut response = self.error_response(&failure, upstream.version());
         for name in [
+            ACCESS_CONTROL_ALLOW_CREDENTIALS,
+            ACCESS_CONTROL_ALLOW_ORIGIN,
+            ACCESS_CONTROL_EXPOSE_HEADERS,
             ALLOW,
             CONTENT_RANGE,
             RETRY_AFTER,

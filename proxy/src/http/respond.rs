@@ -76,6 +76,8 @@ pub(crate) enum ForwardError {
     PasswordQueueFull,
     #[error("basic-auth: the htpasswd file can't be read")]
     NoPasswordFile,
+    #[error("an allow-file or deny-file can't be used")]
+    NoAddressFile,
     #[error("the request body is larger than body-bytes")]
     BodyTooLarge,
     #[error("the request body is larger than limits.buffer-body-bytes or limits.buffer-disk")]
@@ -160,7 +162,9 @@ impl ForwardError {
             Self::UpstreamStatus(status) => *status,
             Self::Unauthorized { .. } => StatusCode::UNAUTHORIZED,
             Self::BodyTooLarge | Self::TooLargeToBuffer => StatusCode::PAYLOAD_TOO_LARGE,
-            Self::BufferFull | Self::NoPasswordFile => StatusCode::SERVICE_UNAVAILABLE,
+            Self::BufferFull | Self::NoPasswordFile | Self::NoAddressFile => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             Self::TooManyHeaders => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
             Self::BodyTimeout => StatusCode::REQUEST_TIMEOUT,
             Self::Loop => StatusCode::LOOP_DETECTED,
@@ -198,6 +202,11 @@ impl ForwardError {
             )
     }
 
+    /// Whether the upstream closed the connection or reset the stream instead of responding.
+    pub(crate) fn is_dropped(&self) -> bool {
+        matches!(self, Self::UpstreamConnection(_))
+    }
+
     /// The text for the client. It contains no addresses and no details of the upstream's errors.
     fn text(&self) -> &'static str {
         match self {
@@ -215,6 +224,7 @@ impl ForwardError {
             Self::OriginDenied => "requests from this origin are not allowed",
             Self::UpstreamStatus(_) => "the request failed",
             Self::NoPasswordFile => "passwords can't be checked now",
+            Self::NoAddressFile => "addresses can't be checked now",
             Self::AuthService(_) => "the authentication service failed to respond",
             Self::BodyTooLarge | Self::TooLargeToBuffer => "the request body is too large",
             Self::BufferFull => "there is no space to buffer the request body",

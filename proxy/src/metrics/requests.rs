@@ -5,7 +5,8 @@ use std::sync::{Arc, OnceLock};
 
 use super::by_site::BySite;
 use super::histogram::RequestTimes;
-use super::{Collector, Page};
+use super::{Collector, Counters, Page};
+use crate::labels::labels;
 use crate::per_worker::PerWorker;
 
 /// The `site` label for requests that match no site.
@@ -45,8 +46,31 @@ pub(crate) struct RequestCounts {
     refused_handshakes: AtomicU64,
     /// Responses that an upstream did not finish. They are exported by server instead.
     broken: AtomicU64,
+    pub(crate) errors: Counters<ServerError, { ServerError::ALL.len() }>,
     /// Durations from the request head to the end of the response.
     pub(crate) times: RequestTimes,
+}
+
+labels! {
+    /// The cause of a 5xx response.
+    pub(crate) enum ServerError {
+        Failure = "failure",
+        /// A fixed response, or the refusal of a method or an HTTP version.
+        Deliberate = "deliberate",
+        /// The upstream dropped a request for a dotfile, as with nginx's `return 444`.
+        Dropped = "dropped",
+    }
+}
+
+impl ServerError {
+    #[inline]
+    pub(crate) fn from_status(status: u16) -> Option<Self> {
+        match status {
+            ..=499 => None,
+            501 | 505 => Some(Self::Deliberate),
+            _ => Some(Self::Failure),
+        }
+    }
 }
 
 const CLASSES: [&str; 6] = ["1xx", "2xx", "3xx", "4xx", "5xx", "client-gone"];
@@ -60,13 +84,18 @@ impl Requests {
     }
 
     /// Visits each site that has had failures, with its numbers of responses and of failed ones.
-    /// Client errors don't count.
+    /// Client errors don't count, and of the 5xx only [`ServerError::Failure`].
     pub(crate) fn each_with_failures(&self, mut visit: impl FnMut(&str, u64, u64)) {
         for (name, site) in self.by_site.lock().iter() {
-            let failed =
-                site.counts.iter().map(|it| it.in_class(5) + it.broken.load(Relaxed)).sum();
+            let errors: u64 =
+                site.counts.iter().map(|it| it.errors.get(ServerError::Failure)).sum();
+            let failed = errors + site.counts.iter().map(|it| it.broken.load(Relaxed)).sum::<u64>();
             if failed > 0 {
-                visit(name, [1, 2, 3, 5].map(|class| site.in_class(class)).iter().sum(), failed);
+                visit(
+                    name,
+                    errors + (1..=3).map(|class| site.in_class(class)).sum::<u64>(),
+                    failed,
+                );
             }
         }
     }
@@ -106,6 +135,13 @@ impl Collector for Requests {
                 if count > 0 {
                     requests.series(&[("site", site), ("status", class)], count);
                 }
+            }
+        }
+        let mut errors = page.counter("hsm_proxy_server_errors_total", "5xx responses by cause.");
+        for (site, counts) in sites.iter().filter(|(_, counts)| counts.in_class(5) > 0) {
+            for cause in ServerError::ALL {
+                errors
+                    .series(&[("site", site), ("cause", cause.label())], counts.errors.get(cause));
             }
         }
         let mut by_site = |name, help, value: fn(&RequestCounts) -> &AtomicU64| {
@@ -200,6 +236,9 @@ impl RequestCounts {
         }
         self.bytes.fetch_add(other.bytes.load(Relaxed), Relaxed);
         self.refused_handshakes.fetch_add(other.refused_handshakes.load(Relaxed), Relaxed);
+        for cause in ServerError::ALL {
+            self.errors.add(cause, other.errors.get(cause));
+        }
         self.times.merge(&other.times);
     }
 

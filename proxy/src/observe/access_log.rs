@@ -17,6 +17,7 @@ use tokio::sync::mpsc::{self, error::TrySendError};
 
 use crate::boxed::spawn_local;
 use crate::config::{LogFormat, LogSettings, Template};
+use crate::finding::{Finding, Kind};
 use crate::metrics::{LogLine, LogLines};
 use crate::observe::delayed_flush::flush_after_delay;
 
@@ -24,7 +25,7 @@ pub(crate) use format::{Entry, RelayEntry, RelayKind};
 
 use field::{Field, Json, append};
 use local_time::LocalTime;
-use writer::{Destination, Message, Writer};
+use writer::{Destination, LastError, Message, Writer};
 
 /// Bytes that a worker buffers before sending them to the writer. Waking the writer for each line
 /// would cost more than formatting the line.
@@ -44,6 +45,19 @@ pub(crate) fn is_stream(path: &Path) -> bool {
     matches!(path.to_str(), Some("stdout" | "stderr"))
 }
 
+/// Describes a log that the proxy can neither write nor create. Blocks.
+pub(crate) fn write_problem(path: &Path) -> Option<String> {
+    let check = |path: &Path| {
+        if path.is_dir() {
+            return Err(io::ErrorKind::IsADirectory.into());
+        }
+        let parent = path.parent().filter(|_| !path.exists()).map(|it| it.join("."));
+        Ok(rustix::fs::access(parent.as_deref().unwrap_or(path), rustix::fs::Access::WRITE_OK)?)
+    };
+    let error = crate::file_io::call(Some(path).filter(|it| !is_stream(it))?, check).err()?;
+    Some(format!("the access log {} can't be written: {error}", path.display()))
+}
+
 /// Returns the log's time zone, or `None` for UTC.
 ///
 /// # Errors
@@ -60,6 +74,7 @@ pub(crate) struct AccessLog {
     zone: Option<LocalTime>,
     to_writer: mpsc::Sender<Message>,
     counts: Arc<LogLines>,
+    last_error: Arc<LastError>,
 }
 
 impl AccessLog {
@@ -83,8 +98,16 @@ impl AccessLog {
         let zone = zone(settings)?;
         let queue_mib = workers.max(MIN_QUEUE_MIB);
         let (to_writer, messages) = mpsc::channel((queue_mib << 20) / BATCH_SIZE);
-        Writer::new(destination, Arc::clone(counts)).start(messages)?;
-        let log = Self { settings: settings.clone(), zone, to_writer, counts: Arc::clone(counts) };
+        let writer = Writer::new(destination, Arc::clone(counts));
+        let last_error = Arc::clone(&writer.last_error);
+        writer.start(messages)?;
+        let log = Self {
+            settings: settings.clone(),
+            zone,
+            to_writer,
+            counts: Arc::clone(counts),
+            last_error,
+        };
         // The file normally exists by the time that the proxy reports readiness.
         log.finish();
         Ok(Some(Arc::new(log)))
@@ -93,6 +116,19 @@ impl AccessLog {
     /// Whether the log was opened with these settings.
     pub(crate) fn has_settings(&self, settings: &LogSettings) -> bool {
         self.settings == *settings
+    }
+
+    /// Returns a finding if the log can't be opened or written.
+    pub(crate) fn finding(&self) -> Option<Finding> {
+        let cause = format!("the access log can't be written: {}", self.last_error.recent()?);
+        Some(Finding::warning(Kind::UnusableFile, self.settings.access.as_ref()?.display(), cause))
+    }
+
+    /// Tries again to open a failing log, so that its finding does not depend on requests.
+    pub(crate) fn retry(&self) {
+        if self.last_error.recent().is_some() {
+            let _may_be_full = self.to_writer.try_send(Message::Retry);
+        }
     }
 
     /// Reopens the file.

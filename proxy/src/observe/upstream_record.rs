@@ -1,6 +1,6 @@
 //! The upstream server and timings of a request.
 
-use std::cell::{Ref, RefCell};
+use std::cell::{Cell, Ref, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,8 @@ pub(crate) struct UpstreamRecord {
     /// The latest attempt. Always `None` unless `is_recording` is set.
     server: RefCell<Option<UpstreamAttempt>>,
     is_recording: bool,
+    /// Whether the last failure was a dropped request for a dotfile.
+    pub(crate) is_dropped_scan: Cell<bool>,
 }
 
 /// The server and timings of one upstream attempt.
@@ -33,7 +35,7 @@ pub(crate) struct UpstreamAttempt {
 impl UpstreamRecord {
     /// Creates a record. Attempts are recorded only if `is_recording` is set.
     pub(crate) fn new(trace: Option<Rc<RequestTrace>>, is_recording: bool) -> Self {
-        Self { trace, server: RefCell::new(None), is_recording }
+        Self { trace, server: RefCell::new(None), is_recording, is_dropped_scan: Cell::new(false) }
     }
 
     /// Creates a record that records attempts but has no trace.

@@ -147,6 +147,7 @@ impl Checker {
         generation: &Generation,
         now: OffsetDateTime,
     ) {
+        generation.directories().for_each(|(_, directory)| directory.recheck_problems(now));
         generation.update_health(&resources.known_keys, now);
         resources.logged_problems.log_changes(&generation.health());
         self.last_evaluation = Instant::now();

@@ -196,7 +196,10 @@ impl Addresses {
             Some(it) if it.health.is_down() => "it has not passed its health check",
             Some(_) => "its last request failed",
             None if self.has_lookup_failed() => "its name does not resolve",
-            None if self.reported_state().is_up() => return self.probe.failure(),
+            None if self.reported_state().is_up() => {
+                let errors = || all.iter().find_map(|it| it.error_rate.problem());
+                return self.probe.failure().or_else(errors);
+            }
             None => "it has no working address",
         };
         Some(reason.to_owned())

@@ -2,6 +2,8 @@
 
 use std::cell::Cell;
 
+use crate::http::respond::ForwardError;
+
 /// How much each request adds to the budget: five requests allow one retry.
 const RETRY_RATIO: f64 = 0.2;
 
@@ -14,24 +16,39 @@ const MAX_BALANCE: f64 = 100.0;
 
 /// How many requests may be retried. Without a limit, retries would multiply the load of an
 /// upstream that fails.
-pub(super) struct RetryBudget(Cell<f64>);
+pub(super) struct RetryBudget {
+    balance: Cell<f64>,
+    has_refused: Cell<bool>,
+}
 
 impl RetryBudget {
     pub(super) fn new() -> Self {
-        Self(Cell::new(INITIAL_BALANCE))
+        Self { balance: Cell::new(INITIAL_BALANCE), has_refused: Cell::new(false) }
     }
 
     pub(super) fn deposit(&self) {
-        self.0.set((self.0.get() + RETRY_RATIO).min(MAX_BALANCE));
+        self.balance.set((self.balance.get() + RETRY_RATIO).min(MAX_BALANCE));
     }
 
     /// Whether another retry is allowed. If so, it is subtracted from the budget.
     pub(super) fn withdraw(&self) -> bool {
-        let balance = self.0.get() - 1.0;
+        let balance = self.balance.get() - 1.0;
         if balance >= 0.0 {
-            self.0.set(balance);
+            self.balance.set(balance);
         }
+        self.has_refused.set(balance < 0.0);
         balance >= 0.0
+    }
+
+    /// Whether a retry was refused since the last call.
+    pub(super) fn take_refusal(&self) -> bool {
+        self.has_refused.take()
+    }
+
+    /// Whether a retry is free. A 404 shows no overload, and may be half of all responses.
+    pub(super) fn exempts(failure: &ForwardError) -> bool {
+        matches!(failure, ForwardError::UpstreamStatus(status)
+            if status.is_client_error() && !matches!(status.as_u16(), 408 | 429))
     }
 }
 
@@ -41,7 +58,7 @@ mod tests {
 
     impl RetryBudget {
         pub(in crate::upstream) fn with_balance(balance: f64) -> Self {
-            Self(Cell::new(balance))
+            Self { balance: Cell::new(balance), ..Self::new() }
         }
     }
 

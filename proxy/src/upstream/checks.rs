@@ -1,6 +1,7 @@
 //! Active health checks, which one worker runs at fixed intervals on behalf of all.
 
 mod once;
+mod recovery;
 
 use std::collections::HashMap;
 use std::mem;
@@ -58,6 +59,13 @@ pub(super) struct Check {
     pub(super) fall: u32,
 }
 
+impl Check {
+    /// Whether a pass shows that the server answers requests, so that it needs no other probe.
+    fn is_request(&self) -> bool {
+        matches!(self.kind, HealthCheck::Http(_)) && self.port.is_none()
+    }
+}
+
 /// Why a check failed.
 #[derive(Debug, thiserror::Error)]
 enum CheckError {
@@ -74,10 +82,11 @@ enum CheckError {
     IncompleteBody(UpstreamError),
 }
 
-/// Runs health checks and DNS lookups until it is dropped. Only one worker may have one.
+/// Runs health checks, probes and DNS lookups until it is dropped. Only one worker may have one.
 #[derive(Default)]
 pub(crate) struct HealthChecks {
     lookups: JoinSet<()>,
+    probes: JoinSet<()>,
     /// The task of each server, by the server's id and the connect timeout.
     checks: HashMap<(u64, Duration), JoinSet<()>>,
 }
@@ -94,6 +103,11 @@ impl HealthChecks {
         self.lookups = JoinSet::new();
         follow_names(upstreams, &mut self.lookups);
         let settings = Rc::new(Settings::new(limits, timeouts));
+        self.probes = JoinSet::new();
+        self.probes.spawn_local(crate::boxed::task(recovery::probe_failing(
+            upstreams,
+            Rc::clone(&settings),
+        )));
         let mut previous = mem::take(&mut self.checks);
         for (name, server) in upstreams.servers() {
             let Some(check) = &server.options.check else { continue };
@@ -160,8 +174,11 @@ async fn monitor_address(
             return;
         }
         match &result {
-            Ok(()) => endpoint.health.confirm(),
+            Ok(()) => endpoint.health.report_passed_check(),
             Err(reason) => endpoint.health.report_failed_check(reason),
+        }
+        if check.is_request() && endpoint.health.begin_probe() {
+            endpoint.health.record_probe(result.is_ok());
         }
         let result = match result {
             Err(CheckError::IncompleteBody(_)) => Ok(()),

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use aws_lc_rs::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
+use super::error_rate::ErrorRate;
 use super::health::{Health, HealthPolicy, SavedHealth};
 use crate::throttle::ReasonThrottle;
 
@@ -16,6 +17,7 @@ pub(super) struct Endpoint {
     /// Identifies the address in hashes and cookies. It is the same in every process.
     pub(super) hash: u64,
     pub(super) health: Health,
+    pub(super) error_rate: ErrorRate,
     /// Rate-limits log messages about failed requests.
     pub(super) log_throttle: ReasonThrottle,
     is_reachable: AtomicBool,
@@ -46,6 +48,7 @@ impl Endpoint {
             address,
             hash,
             health: Health::new(policy),
+            error_rate: ErrorRate::default(),
             log_throttle: ReasonThrottle::new(),
             is_reachable: AtomicBool::new(false),
             is_standby: AtomicBool::new(false),

@@ -14,7 +14,8 @@ use super::group::{Server, ServerGroup};
 use super::health::{Failure, HealthPolicy, ServerState};
 use super::own_listeners::OwnListeners;
 use crate::config::{
-    Config, Destination, PassthroughSettings, PassthroughTarget, UpstreamSettings, UpstreamUrl,
+    Config, Destination, HostHeader, PassthroughSettings, PassthroughTarget, UpstreamSettings,
+    UpstreamUrl,
 };
 use crate::finding::{Finding, Kind};
 
@@ -45,6 +46,8 @@ pub(crate) struct ServerGroups {
     groups: HashMap<Box<str>, Arc<ServerGroup>>,
     /// The servers of passthroughs, by URL.
     pub(super) passthroughs: BTreeMap<String, Arc<Addresses>>,
+    /// The host of a site that uses each group, for probes.
+    pub(super) hosts: HashMap<Box<str>, HostHeader>,
     own_listeners: OwnListeners,
 }
 
@@ -76,11 +79,24 @@ impl ServerGroups {
             let new = || Arc::new(Addresses::new(to.address(), PASSTHROUGH_POLICY));
             (to.to_string(), kept.unwrap_or_else(new))
         });
-        Self {
+        let mut all = Self {
             groups,
             passthroughs: passthroughs.collect(),
+            hosts: HashMap::new(),
             own_listeners: OwnListeners::new(config),
+        };
+        let sites = config.sites.iter().flat_map(|it| it.host.iter().map(|host| (host, &it.to)));
+        let routes = config.routes.iter().map(|it| (&it.site, &it.to));
+        let rules = config.route_rules.iter().filter_map(|it| it.site().zip(it.to.as_ref()));
+        for (host, to) in sites.chain(routes).chain(rules).filter(|(host, _)| !host.is_any()) {
+            if let Some(group) = all.find(to).filter(|it| !all.hosts.contains_key(it.name()))
+                && let Some(host) = HostHeader::parse(&host.to_url_host().replace('*', "probe"))
+            {
+                let name = group.name.clone();
+                all.hosts.insert(name, host);
+            }
         }
+        all
     }
 
     #[cfg(test)]
@@ -194,12 +210,15 @@ impl ServerGroups {
     /// Returns the servers of a destination. It must come from the same configuration, otherwise
     /// the group is empty.
     pub(crate) fn get(&self, destination: &Destination) -> Arc<ServerGroup> {
-        let group = match destination {
+        self.find(destination).map_or_else(ServerGroup::empty, Arc::clone)
+    }
+
+    fn find(&self, destination: &Destination) -> Option<&Arc<ServerGroup>> {
+        match destination {
             Destination::Server(url) => self.groups.get(url.to_string().as_str()),
             Destination::Upstream(name) => self.groups.get(name.as_str()),
             _ => None,
-        };
-        group.map_or_else(ServerGroup::empty, Arc::clone)
+        }
     }
 }
 

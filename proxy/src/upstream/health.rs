@@ -38,8 +38,10 @@ pub(super) struct Health {
     streak: AtomicU32,
     /// Whether the check that [`HealthPolicy::requires_check`] demands has completed.
     was_checked: AtomicBool,
-    /// Whether a health check has passed since the last failed request.
+    /// Whether the server counts as working despite `failures`, as after a passed check or probe.
     is_confirmed: AtomicBool,
+    /// Whether the server has dropped a request since the last probe began.
+    has_dropped: AtomicBool,
     /// Whether the last health check failed, even if the server is still up.
     has_failed_check: AtomicBool,
     last_failure: Mutex<Option<Failure>>,
@@ -88,6 +90,8 @@ labels! {
         SlowStart = "slow-start",
         /// The server works, but its weight is 0.
         Draining = "draining",
+        /// The server works, but its ejection has not ended yet. Only reports have this state.
+        Cooldown = "cooldown",
         /// The server gets no requests, because some have failed.
         Ejected = "ejected",
         /// The server gets no requests, because its health check has failed or it has no address.
@@ -98,7 +102,7 @@ labels! {
 impl ServerState {
     /// Whether the server can answer requests.
     pub(crate) fn is_up(self) -> bool {
-        matches!(self, Self::Up | Self::SlowStart | Self::Draining)
+        matches!(self, Self::Up | Self::SlowStart | Self::Draining | Self::Cooldown)
     }
 }
 
@@ -114,6 +118,7 @@ impl Health {
             streak: AtomicU32::new(0),
             was_checked: AtomicBool::new(false),
             is_confirmed: AtomicBool::new(false),
+            has_dropped: AtomicBool::new(false),
             has_failed_check: AtomicBool::new(false),
             last_failure: Mutex::new(None),
         }
@@ -181,6 +186,20 @@ impl Health {
     /// long.
     pub(super) fn failed(&self) -> Option<Duration> {
         self.is_confirmed.store(false, Relaxed);
+        self.count_failure()
+    }
+
+    /// Like [`Self::failed`], for a server that closed the connection instead of responding. That
+    /// may be deliberate, as with nginx's `return 444`, so it is reported only if a probe fails.
+    pub(super) fn dropped(&self) -> Option<Duration> {
+        if self.failures.load(Relaxed) == 0 {
+            self.is_confirmed.store(true, Relaxed);
+        }
+        self.has_dropped.store(true, Relaxed);
+        self.count_failure()
+    }
+
+    fn count_failure(&self) -> Option<Duration> {
         let failures = self.failures.fetch_add(1, Relaxed).saturating_add(1);
         let max = self.policy.max_failures;
         let now = self.now();
@@ -204,12 +223,21 @@ impl Health {
         *last = Some(Failure { reason: reason.to_string(), since });
     }
 
-    /// Records a passed health check for reports. It does not affect ejection.
-    pub(super) fn confirm(&self) {
+    /// Returns whether the server needs a probe, which the caller must then make.
+    pub(super) fn begin_probe(&self) -> bool {
+        self.failures.load(Relaxed) > 0
+            && !self.is_down()
+            && (self.has_dropped.swap(false, Relaxed) || self.has_failed_last())
+    }
+
+    /// Records for reports whether the server answers. It does not affect ejection.
+    pub(super) fn record_probe(&self, has_passed: bool) {
+        self.is_confirmed.store(has_passed, Relaxed);
+    }
+
+    /// Records a passed health check for reports.
+    pub(super) fn report_passed_check(&self) {
         self.has_failed_check.store(false, Relaxed);
-        if self.has_failed_last() {
-            self.is_confirmed.store(true, Relaxed);
-        }
     }
 
     /// Records a failed health check for reports. It does not mark the server as down.
@@ -222,16 +250,21 @@ impl Health {
         self.failures.load(Relaxed) > 0 && !self.is_confirmed.load(Relaxed)
     }
 
-    /// Whether the server gets no requests, has not worked since a request failed, or has failed
+    /// Whether the server is down, has not worked since a request failed, or has failed
     /// its last health check.
     pub(super) fn is_failing(&self) -> bool {
-        !self.is_up() || self.has_failed_last() || self.has_failed_check.load(Relaxed)
+        self.is_down() || self.has_failed_last() || self.has_failed_check.load(Relaxed)
     }
 
     /// Like [`Self::state`], but an ejection lasts until the server has worked again.
     pub(super) fn reported_state(&self) -> ServerState {
         let is_unproven = self.has_failed_last() && self.ejections.load(Relaxed) > 0;
-        if is_unproven && !self.is_down() { ServerState::Ejected } else { self.state() }
+        match self.state() {
+            ServerState::Down => ServerState::Down,
+            _ if is_unproven => ServerState::Ejected,
+            ServerState::Ejected if !self.has_failed_last() => ServerState::Cooldown,
+            state => state,
+        }
     }
 
     /// Returns why the server [is failing](Self::is_failing), if that is known.
@@ -364,7 +397,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_failure_is_reported_until_a_request_or_a_check_succeeds() {
-        for recover in [Health::succeeded, Health::confirm] {
+        for recover in [Health::succeeded, |health: &Health| health.record_probe(true)] {
             let health = health();
             health.failed();
             assert!(health.is_failing() && health.reported_state().is_up());
@@ -375,6 +408,21 @@ mod tests {
             recover(&health);
             assert!(!health.is_failing() && health.reported_state().is_up());
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dropped_requests_are_reported_only_while_probes_fail() {
+        let health = health();
+        assert!(!health.begin_probe());
+        while health.dropped().is_none() {}
+        assert!(!health.is_failing() && health.begin_probe());
+        health.record_probe(false);
+        health.dropped();
+        assert!(health.is_failing() && health.begin_probe() && health.begin_probe());
+        assert_eq!(health.reported_state(), ServerState::Ejected);
+        health.record_probe(true);
+        assert!(!health.is_failing() && !health.begin_probe() && !health.is_up());
+        assert_eq!(health.reported_state(), ServerState::Cooldown);
     }
 
     #[tokio::test(start_paused = true)]

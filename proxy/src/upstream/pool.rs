@@ -7,9 +7,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use http::{Request, Response};
+use http::{Request, Response, StatusCode};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::warn;
@@ -24,7 +25,7 @@ use crate::boxed::spawn_local;
 use crate::config::UpstreamProtocol;
 use crate::http::body::{AbortReason, RequestBody};
 use crate::http::respond::ForwardError;
-use crate::metrics::RequestTimes;
+use crate::metrics::{RequestTimes, ServerError};
 use crate::peers::connection::{ClientConnection, Protocol};
 
 pub(super) use open::Counted;
@@ -81,6 +82,8 @@ pub(super) struct Pool {
     pub(super) url: Rc<str>,
     /// This worker's part of the server's response times.
     pub(super) response_times: Arc<RequestTimes>,
+    /// This worker's part of the address's successful requests.
+    successes: Arc<AtomicU64>,
 }
 
 struct Idle {
@@ -100,6 +103,7 @@ impl Pool {
         }
         let connections = server.options.max_connections.unwrap_or(settings.connections);
         Self {
+            successes: Arc::clone(endpoint.error_rate.successes.local(&AtomicU64::default)),
             endpoint,
             shared: RefCell::default(),
             connect_lock: RefCell::default(),
@@ -365,6 +369,16 @@ impl Pool {
                 more_before = suppressed,
                 "request failed"
             );
+        }
+    }
+
+    /// Counts a response for the address's error rate.
+    #[inline]
+    pub(super) fn count_response(&self, status: StatusCode) {
+        if ServerError::from_status(status.as_u16()) == Some(ServerError::Failure) {
+            self.endpoint.error_rate.failed(&ForwardError::UpstreamStatus(status));
+        } else {
+            self.successes.fetch_add(1, Relaxed);
         }
     }
 

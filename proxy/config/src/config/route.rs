@@ -155,7 +155,8 @@ pub struct RouteRule {
 }
 
 impl RouteRule {
-    pub(super) fn site(&self) -> Option<&HostPattern> {
+    #[doc(hidden)]
+    pub fn site(&self) -> Option<&HostPattern> {
         self.site.as_ref()
     }
 
@@ -205,6 +206,8 @@ impl RouteRule {
             || self.deny.is_some()
             || self.allow_file.is_some()
             || self.deny_file.is_some()
+            || !self.more_allow_files.is_empty()
+            || !self.more_deny_files.is_empty()
     }
 
     /// Returns `suffix` or `pattern` as a regular expression.
@@ -241,6 +244,8 @@ impl RouteRule {
             settings.deny = None;
             settings.allow_file = None;
             settings.deny_file = None;
+            settings.more_allow_files.clear();
+            settings.more_deny_files.clear();
         }
         let replaced = headers::names(&self.add_headers, &self.remove_headers);
         let changed = replaced.clone().chain(headers::names(&self.append_headers, &[]));
@@ -272,16 +277,28 @@ impl RouteRule {
 
     /// Returns a warning if the route can't match what its author probably meant.
     pub(super) fn warning(&self) -> Option<String> {
+        self.syntax_warning().or_else(|| self.rewriting_warning())
+    }
+
+    /// Returns a warning if `path` or `suffix` is in the syntax of another router.
+    pub(super) fn syntax_warning(&self) -> Option<String> {
         let path = self.path();
+        if path::has_placeholder(path) || self.suffix.iter().any(|it| path::has_placeholder(it)) {
+            return Some(format!(
+                "{}: placeholders and regular expressions match only themselves here; use \
+                 `pattern`, like \"^/users/[^/]+/admin(/|$)\"",
+                self.name()
+            ));
+        }
         let advice = if let Some(prefix) = path.strip_suffix('*') {
             let mode = if prefix.ends_with('/') { "" } else { " and match = \"prefix\"" };
             format!("write path = \"{prefix}\"{mode}")
         } else if path.contains('*') || path.ends_with('$') {
             "use `suffix` or `pattern`".to_owned()
-        } else if self.suffix.iter().any(|suffix| suffix.contains('*')) {
+        } else if self.suffix.iter().any(|suffix| suffix.contains('*') || suffix.ends_with('$')) {
             "write a suffix like \".php\"".to_owned()
         } else {
-            return self.rewriting_warning();
+            return None;
         };
         Some(format!("{}: * and $ match only themselves; {advice}", self.name()))
     }

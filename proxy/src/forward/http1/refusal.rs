@@ -3,7 +3,8 @@
 
 use std::io::IoSlice;
 
-use http::{Method, Request, StatusCode, Uri, Version};
+use http::header::HOST;
+use http::{HeaderValue, Method, Request, StatusCode, Uri, Version};
 
 use crate::forward::raw_target::{illegal_positions, percent_encode};
 use crate::http::respond::closing_response;
@@ -86,7 +87,9 @@ impl Refusal {
                 .or_else(|| diagnose(input))
                 .unwrap_or("the request target is neither a path nor a URL"),
         };
-        Self { status, reason, request: parse_request_line(input) }
+        let mut request = parse_request_line(input);
+        request.headers_mut().extend(find_host(input).map(|host| (HOST, host)));
+        Self { status, reason, request }
     }
 
     /// A request whose head did not arrive in time. The client gets no response, since it is still
@@ -138,6 +141,16 @@ fn diagnose(input: &[u8]) -> Option<&'static str> {
         let is_bad = |byte: &u8| byte.is_ascii_control() && *byte != b'\t';
         value.iter().any(is_bad).then_some("a header field has a control character")
     })
+}
+
+/// Returns the `Host` of the first request head in `input`.
+fn find_host(input: &[u8]) -> Option<HeaderValue> {
+    let lines = input.trim_ascii_start().split(|&byte| byte == b'\n');
+    let head = lines.take_while(|line| !line.trim_ascii().is_empty());
+    let (_, value) = head
+        .filter_map(|line| line.split_at_checked(5))
+        .find(|(name, _)| name.eq_ignore_ascii_case(b"host:"))?;
+    HeaderValue::from_bytes(value.trim_ascii()).ok()
 }
 
 /// Returns the request at the beginning of these bytes, as far as it can be read.

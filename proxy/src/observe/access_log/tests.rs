@@ -173,7 +173,13 @@ async fn lines_are_flushed_after_a_delay_and_overflow_is_counted() {
         LogSettings { access: Some(directory.path().join("none")), ..LogSettings::default() };
     // There is no writer, so the queue fills up.
     let (to_writer, mut messages) = mpsc::channel(1);
-    let log = Arc::new(AccessLog { settings, zone: None, to_writer, counts: Arc::clone(&counts) });
+    let log = Arc::new(AccessLog {
+        settings,
+        zone: None,
+        to_writer,
+        counts: Arc::clone(&counts),
+        last_error: Arc::default(),
+    });
     LocalSet::new()
         .run_until(async {
             let lines = WorkerLog::new(log);

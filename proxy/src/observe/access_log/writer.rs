@@ -4,8 +4,9 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
@@ -16,11 +17,32 @@ use crate::throttle::Throttle;
 /// The most batches that one system call writes.
 const MAX_BATCHES: usize = 32;
 
+/// How long an error is reported. Only another line could show that a full disk has space again.
+const ERROR_RETENTION: Duration = Duration::from_secs(20);
+
+/// The writer's last error, and its time.
+#[derive(Default)]
+pub(super) struct LastError(Mutex<Option<(String, Instant)>>);
+
+impl LastError {
+    pub(super) fn recent(&self) -> Option<String> {
+        let (error, time) = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        (time.elapsed() < ERROR_RETENTION).then_some(error)
+    }
+
+    fn update(&self, result: &io::Result<()>) {
+        let error = result.as_ref().err().map(|error| (error.to_string(), Instant::now()));
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = error;
+    }
+}
+
 /// A message to the writer.
 pub(super) enum Message {
     Lines(Batch),
     /// Reopen the file.
     Reopen,
+    /// Reopen the file if that is needed, without logging a failure.
+    Retry,
     /// Reply once all earlier lines are written.
     Finish(std::sync::mpsc::Sender<()>),
 }
@@ -78,11 +100,12 @@ pub(super) struct Writer {
     destination: Destination,
     counts: Arc<LogLines>,
     log_throttle: Throttle,
+    pub(super) last_error: Arc<LastError>,
 }
 
 impl Writer {
     pub(super) fn new(destination: Destination, counts: Arc<LogLines>) -> Self {
-        Self { destination, counts, log_throttle: Throttle::new() }
+        Self { destination, counts, log_throttle: Throttle::new(), last_error: Arc::default() }
     }
 
     pub(super) fn start(mut self, mut messages: mpsc::Receiver<Message>) -> io::Result<()> {
@@ -100,6 +123,12 @@ impl Writer {
                     Message::Reopen => {
                         self.write(&mut batches);
                         self.reopen();
+                    }
+                    Message::Retry => {
+                        self.write(&mut batches);
+                        if self.destination.needs_reopening() {
+                            self.last_error.update(&self.destination.reopen());
+                        }
                     }
                     Message::Finish(done) => {
                         self.write(&mut batches);
@@ -123,7 +152,12 @@ impl Writer {
         }
         let mut texts: Vec<_> = batches.iter().map(|batch| IoSlice::new(&batch.text)).collect();
         let mut unwritten = &mut texts[..];
-        if let Err(error) = self.destination.write(&mut unwritten)
+        let result = self.destination.write(&mut unwritten);
+        // A failure to open the file has the better explanation.
+        if result.is_err() && !self.destination.needs_reopening() {
+            self.last_error.update(&result);
+        }
+        if let Err(error) = result
             && let Some(suppressed) = self.log_throttle.admit()
         {
             tracing::error!(%error, held_back = suppressed, "can't write the access log");
@@ -137,7 +171,9 @@ impl Writer {
     }
 
     fn reopen(&mut self) {
-        if let Err(error) = self.destination.reopen()
+        let result = self.destination.reopen();
+        self.last_error.update(&result);
+        if let Err(error) = result
             && let Some(suppressed) = self.log_throttle.admit()
         {
             tracing::error!(

@@ -54,6 +54,7 @@ mod trust;
 mod upgrade;
 mod upgrade_in_container;
 mod upstream_failures;
+mod upstream_findings;
 mod upstream_identity;
 mod uri_names;
 mod user_environment;

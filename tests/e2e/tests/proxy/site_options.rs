@@ -52,6 +52,7 @@ POST /retry | X-Reply: 503 length 0 => 503 a
 GET /retry | X-Reply: 500 length 0 => 500 a
 GET /pages | X-Reply: 503 length 9 | >Retry-After: 3 => 503 a | body sorry | header.retry-after 3
 GET /pages | X-Reply: 500 length 9 | >ETag: a => 500 a | header.etag -
+GET /pages | X-Reply: 503 length 9 | >AC-Allow-Origin: * => 503 a | header.AC-allow-origin *
 GET /pages | X-Reply: 404 length 9 => 404 a | header.content-length 9
 GET /cors | >AC-Allow-Origin: * => 200 a | header.vary Origin | header.AC-allow-origin -
 OPTIONS /cors | Origin: https://a => 200 a | header.AC-allow-origin https://a
@@ -101,7 +102,7 @@ fn a_file_of_networks_is_reloaded_and_never_fails_open() {
     let clients = ["127.0.0.1", "127.0.0.2", "127.0.0.3"];
     let statuses = || clients.map(|it| proxy.curl("/", &["--interface", it])[..3].to_owned());
     let readiness = || proxy.curl(&format!("http://{}/readyz", proxy.admin), &[]);
-    assert_eq!(statuses(), ["403"; 3]);
+    assert_eq!(statuses(), ["503"; 3]);
     assert!(readiness().contains("unusable-file"));
 
     let others: Vec<_> =
@@ -117,6 +118,61 @@ fn a_file_of_networks_is_reloaded_and_never_fails_open() {
         assert_eq!(statuses(), ["401", "200", "403"]);
         assert!(readiness().contains("stale-file"));
     }
+}
+
+#[test]
+fn only_a_first_login_or_allow_file_fails_closed_in_a_reload() {
+    let directory = tempfile::tempdir().unwrap();
+    let proxy = PlainProxy::start(directory.path(), "to = 'respond:200'\n");
+    let status = || proxy.curl("/", &[])[..3].to_owned();
+    for (keys, expected) in [
+        ("basic-auth = 'DIR/new'", "503"),
+        ("allow-file = 'DIR/new'", "503"),
+        ("basic-auth = 'DIR/new'\n[log]\naccess = 'DIR/new/log'", "503"),
+        ("basic-auth = 'DIR/users'\n[log]\naccess = 'DIR/new/log'", "401"),
+        ("[[route]]\npath = '/'\nbasic-auth = 'DIR/new'", "503"),
+        ("[[route]]\npath = '/'\nto = 'files:DIR/new'", "200"),
+        ("[[site]]\nhost = 'b'\nplain = 'serve'\nto = 'files:DIR/new'", "200"),
+        ("[site-defaults]\ndeny-file = 'DIR/new'", "200"),
+    ] {
+        proxy.reload("to = 'respond:200'").success();
+        let reload = proxy.reload(&format!("to = 'respond:200'\n{keys}"));
+        assert!(reload.code == Some(1) && reload.stderr.contains("/new"), "{keys}: {reload:?}");
+        assert_eq!(status(), expected, "{keys}");
+    }
+    let readiness = || proxy.curl(&format!("http://{}/readyz", proxy.admin), &[]);
+    assert!(readiness().contains("config-behind"));
+    fs::write(directory.path().join("new"), "deny 127.0.0.0/8;\n").unwrap();
+    wait::eventually("the change applies", || {
+        status() == "403" && !readiness().contains("config-behind")
+    });
+}
+
+#[test]
+fn protections_without_effect_are_reported() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("one"), "10.0.0.0/8\n10.0.0.0/9\n::1; ::2\n").unwrap();
+    fs::write(directory.path().join("two"), "127.0.0.0/31\t7\n").unwrap();
+    let proxy = PlainProxy::start(directory.path(), "to = 'respond:200'\n");
+    let keys = "to = 'respond:200'\ndeny-file = ['DIR/one', 'DIR/two']\n\
+                allow = ['10.0.0.0/8', '0.0.0.0/0']\n\
+                [[route]]\npath = '/users/{id}'\nbasic-auth = 'DIR/users'";
+    for output in [proxy.reload(keys), proxy.command(&["check"])] {
+        assert_eq!(output.code, Some(0), "{output:?}");
+        for warning in ["use `pattern`", "one:3: the second address", "10.0.0.0/8 is refused"] {
+            assert!(format!("{output:?}").contains(warning), "{warning}: {output:?}");
+        }
+    }
+    let status = |client| proxy.curl("/", &["--interface", client])[..3].to_owned();
+    assert_eq!(["127.0.0.1", "127.0.0.2"].map(status), ["403", "200"]);
+    let explained = proxy.command(&["explain", "--client", "127.0.0.1", "http://a/"]).success();
+    assert!(explained.contains("/two lists 127.0.0.0/31"), "{explained}");
+
+    let has_finding =
+        || proxy.curl(&format!("http://{}/readyz", proxy.admin), &[]).contains("\"unprotected\"");
+    assert!(has_finding());
+    proxy.reload(&keys.replace("{id}", "")).success();
+    wait::eventually("the finding ends", || !has_finding());
 }
 
 #[test]
@@ -142,6 +198,21 @@ fn sites_and_routes_choose_their_log_and_it_has_the_request_id() {
         "{check}"
     );
     assert!(proxy.command(&["explain", "http://a/off"]).success().contains("log     off"));
+}
+
+#[test]
+fn early_refusals_reach_the_log_of_their_site() {
+    let directory = tempfile::tempdir().unwrap();
+    let proxy = PlainProxy::start(directory.path(), "to = 'respond:200'\naccess-log = 'DIR/own'");
+    let cookie = format!("Cookie: a={}", "b".repeat(70_000));
+    for (options, status) in [(["-X", "TRACE"], "405"), (["-H", &cookie], "431")] {
+        assert!(proxy.curl("/", &options).starts_with(status));
+        wait::eventually(status, || {
+            let log = fs::read_to_string(directory.path().join("own")).unwrap();
+            let field = format!("\"status\":{status}");
+            log.lines().any(|line| line.contains(&field) && line.contains("\"site\":\"*\""))
+        });
+    }
 }
 
 #[test]
