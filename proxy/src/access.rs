@@ -5,6 +5,7 @@ mod addresses;
 mod apr1;
 mod credentials;
 mod htpasswd;
+mod network_list;
 mod password_file;
 mod queue;
 mod sha_crypt;
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use http::{HeaderMap, Uri};
 
 use addresses::Addresses;
+pub(crate) use addresses::address_warnings;
 use credentials::Credentials;
 use password_file::PasswordFile;
 pub(crate) use password_file::{PasswordFiles, PasswordLoader};
@@ -87,6 +89,14 @@ impl AccessControl {
     /// Whether `allow` and `deny` admit a client.
     pub(crate) fn allows(&self, address: IpAddr) -> bool {
         self.addresses.as_ref().is_none_or(|addresses| addresses.allows(address))
+    }
+
+    /// Like [`Self::allows`], with the error for the client.
+    pub(crate) fn check_address(&self, address: IpAddr) -> Result<(), ForwardError> {
+        self.addresses
+            .as_ref()
+            .filter(|it| !it.allows(address))
+            .map_or(Ok(()), |it| Err(it.refusal()))
     }
 
     /// Whether a client is in `auth-exempt`.

@@ -32,6 +32,8 @@ pub(crate) struct LoadedFiles {
     /// By path and type, because one file may have several uses.
     versions: HashMap<(PathBuf, TypeId), Version>,
     read_errors: HashMap<PathBuf, io::Error>,
+    /// The files that have no version that works, each with the reason.
+    unusable: HashMap<PathBuf, String>,
 }
 
 /// The last good version of a file.
@@ -110,7 +112,13 @@ impl<'a> FileLoader<'a> {
                     Some(content) => {
                         (content, Some(format!("{error}; its last good version is used").into()))
                     }
-                    None => return Err(error),
+                    None => {
+                        self.loaded
+                            .borrow_mut()
+                            .unusable
+                            .insert(path.to_owned(), error.to_string());
+                        return Err(error);
+                    }
                 },
             },
         };
@@ -158,6 +166,12 @@ impl<'a> FileLoader<'a> {
         self.report(FileProblem { effect, reason: reason.to_string().into(), is_error: false });
     }
 
+    /// Reports a file or directory with which no request succeeds, although that may be intended.
+    pub(crate) fn serves_nobody(&self, path: &Path, reason: &dyn Display) {
+        self.loaded.borrow_mut().unusable.insert(path.to_owned(), reason.to_string());
+        self.warn(Effect::SomeRefused, reason);
+    }
+
     fn report(&self, problem: FileProblem) {
         if self.reported.borrow_mut().insert(problem.clone()) {
             self.problems.borrow_mut().push(problem);
@@ -179,6 +193,11 @@ impl LoadedFiles {
     fn get<T: Clone + 'static>(&self, path: &Path) -> Option<(T, Option<Arc<str>>)> {
         let version = self.versions.get(&(path.to_owned(), TypeId::of::<T>()))?;
         Some((version.content.downcast_ref::<T>()?.clone(), version.rejected.clone()))
+    }
+
+    /// Returns the reason if a file has no version that works.
+    pub(crate) fn unusable(&self, path: &Path) -> Option<&str> {
+        self.unusable.get(path).map(String::as_str)
     }
 
     /// Whether a file has become readable after an error that ends without a change to the file,

@@ -39,7 +39,7 @@ use root::IoMode;
 
 use crate::config::{Coding, Config, Destination, Fallback, SiteSettings, Template};
 use crate::file_io;
-use crate::file_loader::{Effect, FileLoader};
+use crate::file_loader::FileLoader;
 use crate::http::policy::HttpPolicy;
 use crate::http::{captures, compression, headers, path, respond};
 use crate::throttle::Throttle;
@@ -136,7 +136,7 @@ impl FileServer {
             if error.kind() != io::ErrorKind::NotFound
                 || fallback.and_then(Fallback::upstream).is_none()
             {
-                files.warn(Effect::SomeRefused, &root_warning(root, &error));
+                files.serves_nobody(root, &root_warning(root, &error));
             }
             error.kind() == io::ErrorKind::TimedOut
         });

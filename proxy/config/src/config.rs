@@ -162,6 +162,10 @@ pub struct Config {
     /// The keys of access control that `[site-defaults]` sets. They affect only warnings.
     #[serde(skip)]
     pub default_access_keys: Vec<&'static str>,
+    /// The address rules of `[site-defaults]`. They affect only warnings.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub default_addresses: Option<AddressFilter>,
     /// The sites to serve.
     #[serde(rename = "site")]
     pub sites: Vec<SiteSettings>,
@@ -227,6 +231,7 @@ impl Config {
         if let Some(defaults) = &defaults {
             defaults.apply(&mut config.sites, &main.text);
             config.default_access_keys = defaults.access_keys();
+            config.default_addresses = defaults.addresses();
         }
         let mut sources = include::read(&config.include, &main)?;
         for source in sources.iter().filter(|source| !source.text.is_empty()) {
@@ -250,6 +255,7 @@ impl Config {
         config.lacks_shared_log =
             config.log.access.is_none() && sources.iter().any(|it| log::is_turned_on(&it.text));
         stream::append_to_sites(&mut config);
+        config.sites.iter_mut().for_each(access::move_first_files);
         site::assign_names(&mut config.sites);
         plain::remove_default_listener(&mut config, &sources[0].text);
         config.check().map_err(|violation| violation.into_error(&sources))?;
@@ -371,7 +377,37 @@ impl Config {
     pub fn network_files(&self) -> impl Iterator<Item = &PathBuf> {
         let sites = self.sites.iter().flat_map(|site| [&site.allow_file, &site.deny_file]);
         let routes = self.route_rules.iter().flat_map(|rule| [&rule.allow_file, &rule.deny_file]);
-        sites.chain(routes).flatten()
+        let of_sites = self.sites.iter().map(|it| [&it.more_allow_files, &it.more_deny_files]);
+        let of_routes =
+            self.route_rules.iter().map(|it| [&it.more_allow_files, &it.more_deny_files]);
+        sites.chain(routes).flatten().chain(of_sites.chain(of_routes).flatten().flatten())
+    }
+
+    /// Returns the address rules of all sites and routes. May contain duplicates.
+    #[doc(hidden)]
+    pub fn address_filters(&self) -> impl Iterator<Item = AddressFilter> {
+        // Such routes inherit no address rule, so any site will do.
+        let any = self.sites.first().map(SiteSettings::for_routes);
+        let routes = self.route_rules.iter().filter(|rule| rule.sets_addresses());
+        let routes = routes.filter_map(move |rule| AddressFilter::new(&rule.apply(any.as_ref()?)));
+        self.sites.iter().filter_map(AddressFilter::new).chain(routes)
+    }
+
+    /// Returns the site's name and a warning for each route that has restrictions of its own, but
+    /// can't match the requests that they are meant for.
+    #[doc(hidden)]
+    pub fn ineffective_protections(&self) -> Vec<(&str, String)> {
+        let mut all = Vec::new();
+        for (site, rules) in self.sites_with_routes() {
+            for rule in rules {
+                let Some(warning) = rule.syntax_warning() else { continue };
+                let own = rule.apply(site).restrictions();
+                if own != site.restrictions() && own != Restrictions::default() {
+                    all.push((site.name(), warning));
+                }
+            }
+        }
+        all
     }
 
     /// Returns the destinations of all access logs.

@@ -1,12 +1,15 @@
 //! `allow` and `deny`, with the networks of their files.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::config::{AddressFilter, NetworkSet};
+use super::network_list::NetworkList;
+use crate::config::{AddressFilter, Config, Network};
 use crate::file_loader::{Effect, FileLoader};
+use crate::http::respond::ForwardError;
 
 /// The size limit of a file in bytes, which is enough for 100,000 networks with comments.
 const MAX_FILE_SIZE: usize = 16 << 20;
@@ -14,38 +17,89 @@ const MAX_FILE_SIZE: usize = 16 << 20;
 /// The addresses that a site or route admits.
 pub(crate) struct Addresses {
     filter: AddressFilter,
-    allowed: Option<Arc<NetworkSet>>,
-    denied: Option<Denied>,
-    /// Whether the `deny-file` has never been usable, so that any client might be in it.
-    refuses_all: bool,
+    /// The files that are usable, or have been.
+    allowed: Vec<(PathBuf, Arc<NetworkList>)>,
+    denied: Vec<(PathBuf, Arc<NetworkList>)>,
 }
 
 /// A `deny-file`. The loader tells it from an `allow-file` with the same path by this type.
 #[derive(Clone)]
-struct Denied(Arc<NetworkSet>);
+struct Denied(Arc<NetworkList>);
 
 impl Addresses {
     /// Loads the files of `filter`, and reports the unusable ones to `files`.
     pub(super) fn load(filter: AddressFilter, files: &FileLoader<'_>) -> Self {
-        let allowed =
-            filter.allow_file.as_ref().and_then(|path| load("allow-file", path, files, parse));
-        let denied =
-            filter.deny_file.as_ref().and_then(|path| load("deny-file", path, files, parse_denied));
-        if let Some(path) = &filter.allow_file
-            && allowed.as_ref().is_some_and(|set| set.is_empty())
-        {
-            let path = path.display();
-            files.warn(Effect::SomeRefused, &format_args!("allow-file: {path} has no networks"));
-        }
-        let refuses_all = filter.deny_file.is_some() && denied.is_none();
-        Self { filter, allowed, denied, refuses_all }
+        let allowed = filter.allow_files.iter().filter_map(|path| {
+            let parse = |text: &str| NetworkList::parse(text, "allow").map(Arc::new);
+            let list = load("allow-file", path, files, parse)?;
+            if list.networks.is_empty() {
+                files.serves_nobody(
+                    path,
+                    &format_args!("allow-file: {} has no networks", path.display()),
+                );
+            }
+            Some((path.clone(), list))
+        });
+        let denied = filter.deny_files.iter().filter_map(|path| {
+            Some((path.clone(), load("deny-file", path, files, parse_denied)?.0))
+        });
+        Self { allowed: allowed.collect(), denied: denied.collect(), filter }
     }
 
     pub(crate) fn allows(&self, address: IpAddr) -> bool {
-        let allowed = self.allowed.as_ref().and_then(|set| set.longest_match(address));
-        let denied = self.denied.as_ref().and_then(|set| set.0.longest_match(address));
-        !self.refuses_all && self.filter.allows(address, allowed, denied)
+        let longest = |lists: &[(PathBuf, Arc<NetworkList>)]| {
+            lists.iter().filter_map(|(_, list)| list.networks.longest_match(address)).max()
+        };
+        // Any client might be in a `deny-file` that has never been usable.
+        self.denied.len() == self.filter.deny_files.len()
+            && self.filter.allows(address, longest(&self.allowed), longest(&self.denied))
     }
+
+    /// Returns the error for a client that is not allowed.
+    pub(crate) fn refusal(&self) -> ForwardError {
+        let named = self.filter.allow_files.len() + self.filter.deny_files.len();
+        match self.allowed.len() + self.denied.len() < named {
+            true => ForwardError::NoAddressFile,
+            false => ForwardError::AddressDenied,
+        }
+    }
+
+    /// Describes the most specific network for `address` in each file that has one.
+    pub(crate) fn matches(&self, address: IpAddr) -> impl Iterator<Item = String> {
+        self.lists().filter_map(move |(key, path, list)| {
+            let network = Network::around(address, list.networks.longest_match(address)?);
+            Some(format!("{key}: {} lists {network}", path.display()))
+        })
+    }
+
+    fn lists(&self) -> impl Iterator<Item = (&str, &PathBuf, &Arc<NetworkList>)> {
+        let allowed = self.allowed.iter().map(|(path, list)| ("allow-file", path, list));
+        allowed.chain(self.denied.iter().map(|(path, list)| ("deny-file", path, list)))
+    }
+}
+
+/// Returns warnings about entries that have no effect because of a file's content.
+pub(crate) fn address_warnings(config: &Config, files: &FileLoader<'_>) -> BTreeSet<String> {
+    let mut warnings = BTreeSet::new();
+    for addresses in config.address_filters().map(|filter| Addresses::load(filter, files)) {
+        for (key, path, list) in addresses.lists() {
+            let Some(line) = list.hidden_entry else { continue };
+            warnings.insert(format!(
+                "{key}: {}:{line}: the second address is in a comment: give it a line of its own",
+                path.display()
+            ));
+        }
+        for (path, list) in &addresses.denied {
+            for network in addresses.filter.allowed().filter(|it| list.networks.lists(it)) {
+                warnings.insert(format!(
+                    "allow: {network} is refused, because the deny-file {} lists it too: allow \
+                     narrower networks, and for a public site also 0.0.0.0/0 and ::/0",
+                    path.display()
+                ));
+            }
+        }
+    }
+    warnings
 }
 
 fn load<T: Clone + Send + Sync + 'static>(
@@ -63,34 +117,12 @@ fn load<T: Clone + Send + Sync + 'static>(
     loaded.inspect_err(|error| files.fail(Effect::SomeRefused, error)).ok()
 }
 
-/// Like [`parse`], but rejects an empty file, which is what a failed download leaves.
+/// Rejects an empty file, which is what a failed download leaves.
 fn parse_denied(text: &str) -> io::Result<Denied> {
     if text.trim().is_empty() {
         return Err(io::Error::other(
             "it is empty (to deny nobody, write a comment like `# none`)",
         ));
     }
-    parse(text).map(Denied)
-}
-
-/// Parses a network on each line. `#` and `;` start a comment.
-fn parse(text: &str) -> io::Result<Arc<NetworkSet>> {
-    let mut networks = Vec::new();
-    for (number, line) in (1u32..).zip(text.lines()) {
-        // After a comment, a bare CR or the zeros of a crash would hide the rest of the file.
-        if line.contains(['\r', '\0']) {
-            return Err(io::Error::other(format!("line {number} has a bare CR or a null byte")));
-        }
-        let line = line.split(['#', ';']).next().unwrap_or_default().trim();
-        if !line.is_empty() {
-            // The line is not quoted, because the wrong file may have secrets.
-            networks.push(line.parse().map_err(|_| {
-                io::Error::other(format!(
-                    "line {number} is neither an address nor a network like 10.0.0.0/8, without \
-                     bits beyond its prefix"
-                ))
-            })?);
-        }
-    }
-    Ok(Arc::new(NetworkSet::new(&networks)))
+    NetworkList::parse(text, "deny").map(Arc::new).map(Denied)
 }

@@ -20,7 +20,7 @@ use zeroize::Zeroizing;
 use super::Credentials;
 use super::htpasswd::{self, InvalidLine, User};
 use super::queue::HashQueue;
-use crate::file_loader::{Effect, FileLoader};
+use crate::file_loader::FileLoader;
 use crate::http::respond::ForwardError;
 use crate::peers::clients::Client;
 
@@ -119,7 +119,7 @@ impl PasswordLoader<'_> {
         };
         let file = files.load(path, |path| keycore_files::read(path, MAX_FILE_SIZE), parse)?;
         if file.users.is_empty() {
-            files.warn(Effect::SomeRefused, &no_users(&path.display()));
+            files.serves_nobody(path, &no_users(&path.display()));
         }
         self.loaded.borrow_mut().insert(path.to_owned(), Arc::clone(&file));
         Ok(file)

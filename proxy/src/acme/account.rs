@@ -304,6 +304,11 @@ pub(super) fn field<T: FromStr<Err = InvalidName>>(text: &str) -> Result<T, Acme
     text.parse().map_err(|rule| AcmeError::Unsendable { text: text.to_owned(), rule })
 }
 
+/// Checks that an `eab-key-file` can be used.
+pub(crate) fn check_mac_key(path: &Path) -> std::io::Result<()> {
+    read_mac_key(path).map(drop).map_err(|error| std::io::Error::other(error.to_string()))
+}
+
 /// Reads the MAC key of an external account binding. It is in base64url; some CAs add
 /// padding, or use the alphabet of plain Base64.
 fn read_mac_key(path: &Path) -> Result<Zeroizing<Vec<u8>>, AcmeError> {

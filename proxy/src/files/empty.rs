@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::certs::health::Problem;
-use crate::config::{Config, Destination, Fallback};
+use crate::config::{Config, Destination, Fallback, SiteSettings};
 use crate::file_io;
 
 /// The `files:` roots that must not be empty.
@@ -20,12 +20,15 @@ pub(crate) struct RequiredRoots {
 impl RequiredRoots {
     pub(crate) fn new(config: &Config) -> Self {
         let required = config.sites.iter().filter_map(|site| {
-            let Destination::Files(root) = &site.to else { return None };
-            let upstream = site.fallback.as_ref().and_then(Fallback::upstream);
-            upstream.is_none().then(|| (Box::from(site.name()), root.as_path().to_owned()))
+            Self::of_site(site).map(|root| (Box::from(site.name()), root.clone()))
         });
         let (sites, roots): (Vec<Box<str>>, Vec<PathBuf>) = required.unzip();
         Self { sites, roots: roots.into() }
+    }
+
+    pub(crate) fn of_site(site: &SiteSettings) -> Option<&PathBuf> {
+        let Destination::Files(root) = &site.to else { return None };
+        site.fallback.as_ref().and_then(Fallback::upstream).is_none().then_some(root)
     }
 
     /// Returns each site whose root is empty. Blocks.

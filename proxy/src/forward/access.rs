@@ -84,9 +84,7 @@ pub(super) async fn authorize(
     let AccessRequest { client, info, record, .. } = request;
     let access = check.access;
     let address = client.connection.remote.ip();
-    if !access.allows(address) {
-        return Err(ForwardError::AddressDenied);
-    }
+    access.check_address(address)?;
     if access.exempts(address) {
         return Ok(Decision::Allow(None));
     }

@@ -144,11 +144,9 @@ fn answer_preflight<'a>(
     request: &RequestHead,
 ) -> Box<Refusal<'a>> {
     let address = context.client.connection.remote.ip();
-    let answer =
-        match resolution.access_checks(&request.uri).iter().all(|it| it.access.allows(address)) {
-            true => cors.answer_preflight(&request.headers),
-            false => Err(ForwardError::AddressDenied),
-        };
+    let checks = resolution.access_checks(&request.uri);
+    let admitted = checks.iter().try_for_each(|it| it.access.check_address(address));
+    let answer = admitted.and_then(|()| cors.answer_preflight(&request.headers));
     Box::new(Refusal::Denied { policy: resolution.response_policy(), answer, grant: None })
 }
 

@@ -36,8 +36,8 @@ pub struct AddressFilter {
     /// Each network, and whether it is allowed. The first match decides.
     networks: Vec<(Network, bool)>,
     allows_others: bool,
-    pub allow_file: Option<PathBuf>,
-    pub deny_file: Option<PathBuf>,
+    pub allow_files: Vec<PathBuf>,
+    pub deny_files: Vec<PathBuf>,
 }
 
 /// The name that a password prompt shows (RFC 7617, section 2).
@@ -69,10 +69,12 @@ impl AccessRules {
 
 impl AddressFilter {
     /// Returns `None` if the lists allow every address.
-    fn new(settings: &SiteSettings) -> Option<Self> {
-        let allow_file = settings.allow_file.clone();
-        let deny_file = settings.deny_file.clone();
-        let allow = settings.allow.as_deref().or(allow_file.as_ref().map(|_| &[][..]));
+    pub(super) fn new(settings: &SiteSettings) -> Option<Self> {
+        let allow_files: Vec<_> =
+            settings.allow_file.iter().chain(&settings.more_allow_files).cloned().collect();
+        let deny_files: Vec<_> =
+            settings.deny_file.iter().chain(&settings.more_deny_files).cloned().collect();
+        let allow = settings.allow.as_deref().or(allow_files.first().map(|_| &[][..]));
         let deny = settings.deny.as_deref();
         let allowed = allow.unwrap_or_default().iter().map(|network| (network.canonical(), true));
         let denied = deny.unwrap_or_default().iter().map(|network| (network.canonical(), false));
@@ -85,18 +87,55 @@ impl AddressFilter {
             allow.is_none_or(|allow| allow.iter().any(|network| covers(&network.canonical())))
         };
         let is_open = networks.iter().all(|&(_, is_allowed)| is_allowed)
-            && deny_file.is_none()
+            && deny_files.is_empty()
             && allows_family([0u8; 4].into())
             && allows_family([0u8; 16].into());
         (!is_open).then_some(Self {
             networks,
             allows_others: allow.is_none(),
-            allow_file,
-            deny_file,
+            allow_files,
+            deny_files,
         })
     }
 
-    /// `allowed` and `denied` are the lengths of the longest prefixes that match in the two files.
+    /// Returns the networks of `allow`.
+    pub fn allowed(&self) -> impl Iterator<Item = &Network> {
+        self.networks.iter().filter(|it| it.1).map(|it| &it.0)
+    }
+
+    fn denied(&self) -> impl Iterator<Item = &Network> {
+        self.networks.iter().filter(|it| !it.1).map(|it| &it.0)
+    }
+
+    fn has_deny_list(&self) -> bool {
+        self.denied().next().is_some() || !self.deny_files.is_empty()
+    }
+
+    /// Returns a key of `outer` that refuses clients whom this deny list may admit. Networks that
+    /// `allow` singles out are admitted on purpose.
+    fn lifted_key(&self, outer: &Self) -> Option<&'static str> {
+        let is_family = |network: &&Network| network.prefix_length() == 0;
+        let admits_others = self.allows_others && self.denied().filter(is_family).count() < 2;
+        let may_admit_any = admits_others || !self.allow_files.is_empty();
+        let is_lifted = |network: &Network| {
+            let rule = self.networks.iter().find(|it| it.0.covers(network));
+            rule.map_or(may_admit_any, |(wider, is_allowed)| *is_allowed && wider != network)
+        };
+        if !self.has_deny_list() || !(may_admit_any || self.allowed().next().is_some()) {
+            None
+        } else if admits_others
+            && !outer.allows_others
+            && outer.allowed().filter(is_family).count() < 2
+        {
+            Some(if outer.allow_files.is_empty() { "allow" } else { "allow-file" })
+        } else if outer.deny_files.iter().any(|file| !self.deny_files.contains(file)) {
+            Some("deny-file")
+        } else {
+            outer.denied().any(is_lifted).then_some("deny")
+        }
+    }
+
+    /// `allowed` and `denied` are the lengths of the longest prefixes that match in the files.
     #[inline]
     pub fn allows(&self, address: IpAddr, mut allowed: Option<u8>, mut denied: Option<u8>) -> bool {
         if let Some((network, is_allowed)) = self.networks.iter().find(|it| it.0.contains(address))
@@ -129,6 +168,13 @@ impl<'de> Deserialize<'de> for Realm {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
     }
+}
+
+/// Fills the fields `allow_file` and `deny_file`, whose released type holds only one file.
+pub(super) fn move_first_files(site: &mut SiteSettings) {
+    let first = |files: &mut Vec<PathBuf>| (!files.is_empty()).then(|| files.remove(0));
+    site.allow_file = first(&mut site.more_allow_files);
+    site.deny_file = first(&mut site.more_deny_files);
 }
 
 /// Checks that the upstreams named in `forward-auth` exist.
@@ -215,6 +261,13 @@ mod tests {
     }
 
     #[test]
+    fn the_released_field_has_the_first_file() {
+        let config = parse("[site-defaults]\ndeny-file = ['/a', '/b']").unwrap();
+        assert_eq!(config.sites[0].deny_file, Some("/a".into()));
+        assert_eq!(config.network_files().count(), 2);
+    }
+
+    #[test]
     fn a_realm_is_quoted() {
         let realm: Realm = r#"a "b" \"#.parse().unwrap();
         assert_eq!(realm.challenge, r#"Basic realm="a \"b\" \\""#);
@@ -231,6 +284,8 @@ mod tests {
             ("cors = { origins = ['https://a.example/app'] }", "is not an origin"),
             ("cors = { origins = ['a.example'] }", "is not an origin"),
             ("cors = { origins = ['*'], methods = ['GET, PUT'] }", "separately"),
+            ("cors = { origins = ['*'], headers = ['*'] }", "omit"),
+            ("deny-file = []", "at least one file"),
             ("access-log = '/log/$host'", "variables"),
             ("intercept-errors = [200]", "400"),
             ("basic-auth = ''", "write \"off\""),

@@ -133,7 +133,8 @@ fn names<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Vec<String>>, D:
     let names = Vec::<String>::deserialize(source)?;
     match names.iter().find(|name| name.contains('*') || name.parse::<HeaderName>().is_err()) {
         Some(name) => Err(Error::custom(format_args!(
-            "{name:?} is not a name: list each one separately, and without wildcards"
+            "{name:?} is not a name: list each one separately, and without wildcards; to allow \
+             all `methods` or `headers`, omit that key"
         ))),
         None => Ok(Some(names)),
     }

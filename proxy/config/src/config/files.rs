@@ -1,5 +1,6 @@
 //! Deserialization of keys that accept one or more file paths.
 
+use std::collections::HashSet;
 use std::fmt;
 use std::path::PathBuf;
 
@@ -13,38 +14,44 @@ const MAX_FILES: usize = 8;
 pub(super) fn one_or_more<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<PathBuf>, D::Error> {
-    struct Visitor;
+    let paths = deserializer.deserialize_any(Visitor("a PEM file"))?;
+    if paths.len() > MAX_FILES {
+        return Err(Error::custom("more than eight files: one for each kind of key is enough"));
+    }
+    Ok(paths)
+}
 
-    impl<'de> serde::de::Visitor<'de> for Visitor {
-        type Value = Vec<PathBuf>;
+/// The same for files of networks, of which there may be more.
+pub(super) fn lists<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<PathBuf>, D::Error> {
+    deserializer.deserialize_any(Visitor("a file of networks"))
+}
 
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("the path of a PEM file, or an array of them")
-        }
+/// Has the kind of file, for errors.
+struct Visitor(&'static str);
 
-        fn visit_str<E: Error>(self, path: &str) -> Result<Self::Value, E> {
-            Ok(vec![path.into()])
-        }
+impl<'de> serde::de::Visitor<'de> for Visitor {
+    type Value = Vec<PathBuf>;
 
-        fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
-            let mut paths: Vec<PathBuf> = Vec::new();
-            while let Some(path) = seq.next_element()? {
-                if paths.contains(&path) {
-                    return Err(Error::custom(format!("{} is listed twice", path.display())));
-                }
-                paths.push(path);
-                if paths.len() > MAX_FILES {
-                    return Err(Error::custom(
-                        "more than eight files: one for each kind of key is enough",
-                    ));
-                }
-            }
-            if paths.is_empty() {
-                return Err(Error::custom("at least one file is needed"));
-            }
-            Ok(paths)
-        }
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the path of {}, or an array of them", self.0)
     }
 
-    deserializer.deserialize_any(Visitor)
+    fn visit_str<E: Error>(self, path: &str) -> Result<Self::Value, E> {
+        Ok(vec![path.into()])
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
+        let mut paths: Vec<PathBuf> = Vec::new();
+        let mut seen = HashSet::new();
+        while let Some(path) = seq.next_element::<PathBuf>()? {
+            if !seen.insert(path.clone()) {
+                return Err(Error::custom(format!("{} is listed twice", path.display())));
+            }
+            paths.push(path);
+        }
+        if paths.is_empty() {
+            return Err(Error::custom("at least one file is needed"));
+        }
+        Ok(paths)
+    }
 }

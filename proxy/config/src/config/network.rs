@@ -2,7 +2,8 @@
 
 mod set;
 
-use std::net::IpAddr;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use schemars::JsonSchema;
@@ -27,6 +28,16 @@ pub struct InvalidNetwork {
 }
 
 impl Network {
+    /// Returns the network with a prefix of `length` bits that contains `address`.
+    #[doc(hidden)]
+    pub fn around(address: IpAddr, length: u8) -> Self {
+        let address = match address.to_canonical() {
+            IpAddr::V4(it) => (it & Ipv4Addr::from(!u32::MAX.unbounded_shr(length.into()))).into(),
+            IpAddr::V6(it) => (it & Ipv6Addr::from(!u128::MAX.unbounded_shr(length.into()))).into(),
+        };
+        Self { address, length }
+    }
+
     pub(super) fn prefix_length(&self) -> u8 {
         self.length
     }
@@ -60,6 +71,12 @@ impl Network {
             }
             _ => false,
         }
+    }
+}
+
+impl fmt::Display for Network {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.address, self.length)
     }
 }
 
@@ -115,7 +132,8 @@ pub(super) fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Net
     match networks.len() {
         0..=MAX_NETWORKS => Ok(networks),
         count => Err(serde::de::Error::custom(format_args!(
-            "expected at most {MAX_NETWORKS} networks, got {count}"
+            "expected at most {MAX_NETWORKS} networks, got {count}; `allow-file` and `deny-file` \
+             take longer lists, also of nginx's directives"
         ))),
     }
 }

@@ -7,7 +7,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 
 use super::http_settings::prelude::*;
-use super::{Destination, SiteSettings, headers};
+use super::{AddressFilter, Destination, SiteSettings, headers};
 
 http_settings! {
     override_struct,
@@ -68,7 +68,8 @@ impl Defaults {
     pub(super) fn access_keys(&self) -> Vec<&'static str> {
         let has_headers = self.forward_auth_headers.as_ref().is_some_and(|list| !list.is_empty());
         let keys = [
-            ("allow", self.allow.is_some() || self.allow_file.is_some()),
+            ("allow", self.allow.is_some() || !self.more_allow_files.is_empty()),
+            ("auth-exempt", self.auth_exempt.as_ref().is_some_and(|list| !list.is_empty())),
             ("basic-auth", matches!(self.basic_auth, Some(Some(_)))),
             ("basic-auth-realm", self.basic_auth_realm.is_some()),
             ("forward-auth", matches!(self.forward_auth, Some(Some(_)))),
@@ -76,6 +77,14 @@ impl Defaults {
             ("forward-auth-redirect", matches!(self.forward_auth_redirect, Some(Some(_)))),
         ];
         keys.into_iter().filter(|&(_, is_set)| is_set).map(|(key, _)| key).collect()
+    }
+
+    /// Returns the address rules of a site that has none of its own.
+    pub(super) fn addresses(&self) -> Option<AddressFilter> {
+        let mut site =
+            SiteSettings::new(Vec::new(), Vec::new(), Destination::Files(PathBuf::new()));
+        self.override_keys(&mut site, |_| false);
+        AddressFilter::new(&site)
     }
 
     /// Applies the defaults to the keys that a site does not set. `text` is the source of `sites`.
@@ -105,8 +114,8 @@ impl Defaults {
             {
                 defaults.allow = None;
                 defaults.deny = None;
-                defaults.allow_file = None;
-                defaults.deny_file = None;
+                defaults.more_allow_files.clear();
+                defaults.more_deny_files.clear();
             }
             if !site.takes_body() {
                 defaults.body = None;

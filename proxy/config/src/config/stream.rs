@@ -93,10 +93,20 @@ pub struct StreamSettings {
     /// Networks whose clients are refused. The most specific network of `allow` and `deny` decides.
     #[serde(default, deserialize_with = "access::networks")]
     pub deny: Option<Vec<Network>>,
-    /// A file with more networks for `allow`, one on each line.
+    /// A file for `allow`, besides `more_allow_files`.
+    #[serde(skip)]
     pub allow_file: Option<PathBuf>,
-    /// A file with more networks for `deny`, one on each line.
+    /// One or more files with more networks for `allow`, one on each line.
+    #[serde(rename = "allow-file", default, deserialize_with = "files::lists")]
+    #[schemars(with = "host::OneOrMore")]
+    pub more_allow_files: Vec<PathBuf>,
+    /// A file for `deny`, besides `more_deny_files`.
+    #[serde(skip)]
     pub deny_file: Option<PathBuf>,
+    /// One or more files with more networks for `deny`, one on each line.
+    #[serde(rename = "deny-file", default, deserialize_with = "files::lists")]
+    #[schemars(with = "host::OneOrMore")]
+    pub more_deny_files: Vec<PathBuf>,
 }
 
 /// A protocol that negotiates TLS before the handshake.
@@ -162,6 +172,8 @@ impl StreamSettings {
             deny: self.deny,
             allow_file: self.allow_file,
             deny_file: self.deny_file,
+            more_allow_files: self.more_allow_files,
+            more_deny_files: self.more_deny_files,
             stream: Some(Box::new(options)),
             ..SiteSettings::new(self.host, Vec::new(), self.to)
         }

@@ -11,7 +11,7 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
     for (site, routes) in config.sites_with_routes() {
         let site = &site.for_routes();
         warnings.extend(site_warnings(site, site.has_tls()));
-        warnings.extend(access::warnings(site, &routes, &config.default_access_keys));
+        warnings.extend(access::warnings(site, &routes, config));
         warnings.extend(route::overlaps::warnings(site, &routes));
         let has_load_balancers = !config.proxy.accept_forwarded_from.is_empty();
         warnings.extend(route::unreachable::warnings(site, &routes, has_load_balancers));

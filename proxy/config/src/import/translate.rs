@@ -136,7 +136,7 @@ fn attempt(
     if listens.any(|listen| listen.has("quic")) {
         proxy.keys.set("http3", true);
     }
-    let scopes: Vec<_> = imported.iter().map(|&index| &servers[index].scope).collect();
+    let log = access_logs(&mut sites, &http, &servers, is_complete, &notes);
     let defaults = site_defaults(&mut sites, &globals, &notes);
     // A table of media types may be long, so it follows the sites.
     let (defaults, last) = match defaults.get("media-types") {
@@ -153,7 +153,7 @@ fn attempt(
         ("[tls]", tls),
         ("[timeouts]", globals.timeouts.clone()),
         ("[limits]", globals.limits.clone()),
-        ("[log]", access_log::translate(&http, &scopes, is_complete, &notes)),
+        ("[log]", log),
         ("[site-defaults]", defaults),
     ];
     let others = others.into_iter().filter(|(_, keys)| !keys.is_empty());
@@ -888,6 +888,26 @@ fn site_defaults(sites: &mut [Imported], globals: &Globals<'_>, notes: &Notes) -
         site.tables.site.keys = member.keys;
     }
     defaults
+}
+
+/// Gives each site the log of its first server, and returns the keys of `[log]`.
+fn access_logs(
+    sites: &mut [Imported],
+    http: &Scope<'_>,
+    servers: &[Server<'_>],
+    is_complete: bool,
+    notes: &Notes,
+) -> Keys {
+    let imported: BTreeSet<_> = sites.iter().flat_map(|site| &site.servers).copied().collect();
+    let scopes: Vec<_> = imported.iter().map(|&index| &servers[index].scope).collect();
+    let log = access_log::translate(http, &scopes, is_complete, notes);
+    for site in sites {
+        let server = site.servers.first().map(|&index| &servers[index].scope);
+        if let Some(own) = server.and_then(|server| access_log::of_site(server, &log)) {
+            site.tables.site.keys.set("access-log", own);
+        }
+    }
+    log
 }
 
 /// Whether a server only has nginx's status page.

@@ -201,8 +201,11 @@ impl<'a> Report<'a> {
 
     fn add_addresses(&mut self, check: &AccessCheck<'_>) {
         if let Some(filter) = &check.access.addresses {
-            let is_allowed = filter.allows(self.info.connection.remote.ip());
-            let result = is_allowed.then_some("passed").ok_or(ForwardError::AddressDenied);
+            let address = self.info.connection.remote.ip();
+            for found in filter.matches(address) {
+                self.add("check", found);
+            }
+            let result = check.access.check_address(address).map(|()| "passed");
             self.add_check(format_args!("allow and deny of {}", owner(check.route)), result);
         }
     }

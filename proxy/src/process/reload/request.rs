@@ -4,7 +4,8 @@
 //! digest of the configuration's path, and the PID, because processes overlap during an upgrade.
 //! Any user can bind such a name or connect to it, so each end accepts only its own user.
 //!
-//! A connection is a request. The answer is [`DONE`] or the reason for a failure.
+//! A connection is a request. The answer is [`DONE`] or the reason for a failure. Warnings follow,
+//! each after a null byte.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -62,9 +63,11 @@ pub(super) struct Request(UnixStream);
 
 impl Request {
     /// Reports success, or the reason for a failure.
-    pub(super) async fn answer(mut self, failure: Option<&str>) {
-        let answer = failure.unwrap_or(DONE).as_bytes();
-        let _client_is_gone = timeout(IO_TIMEOUT, self.0.write_all(answer)).await;
+    pub(super) async fn answer(mut self, failure: Option<&str>, warnings: &[String]) {
+        let parts =
+            [failure.unwrap_or(DONE)].into_iter().chain(warnings.iter().map(String::as_str));
+        let answer = parts.map(|it| it.replace('\0', " ")).collect::<Vec<_>>().join("\0");
+        let _client_is_gone = timeout(IO_TIMEOUT, self.0.write_all(answer.as_bytes())).await;
     }
 }
 
@@ -91,7 +94,8 @@ pub(crate) enum RequestError {
 }
 
 /// Reloads this user's proxies that run with the file `config`, and waits for the result. Blocks.
-pub(crate) fn request_reload(config: &Path) -> Result<(), RequestError> {
+/// Passes each warning to `warn`.
+pub(crate) fn request_reload(config: &Path, warn: fn(&str)) -> Result<(), RequestError> {
     let prefix = name_prefix(config);
     // The unit's sandbox hides /proc/net, and on some kernels this table too.
     let main = std::env::var("MAINPID").ok().map(|pid| format!("{prefix}{pid}"));
@@ -108,7 +112,7 @@ pub(crate) fn request_reload(config: &Path) -> Result<(), RequestError> {
     for name in names {
         let stream = runtime.block_on(UnixStream::connect(format!("\0{name}")));
         let Some(stream) = stream.ok().filter(is_own_user) else { continue };
-        let answer = runtime.block_on(read_answer(stream));
+        let answer = runtime.block_on(read_answer(stream, warn));
         if matches!(result, Ok(()) | Err(RequestError::NoProxy(_))) {
             result = answer;
         }
@@ -116,13 +120,17 @@ pub(crate) fn request_reload(config: &Path) -> Result<(), RequestError> {
     result
 }
 
-async fn read_answer(mut stream: UnixStream) -> Result<(), RequestError> {
+async fn read_answer(mut stream: UnixStream, warn: fn(&str)) -> Result<(), RequestError> {
     let mut answer = String::new();
     let read = timeout(RELOAD_TIMEOUT, stream.read_to_string(&mut answer)).await;
-    match read.map_err(|_elapsed| RequestError::Timeout)?? {
-        0 => Err(RequestError::Stopped),
-        _ if answer == DONE => Ok(()),
-        _ => Err(RequestError::Failed(answer)),
+    read.map_err(|_elapsed| RequestError::Timeout)??;
+    let mut parts = answer.split('\0');
+    let result = parts.next().unwrap_or_default();
+    parts.for_each(warn);
+    match result {
+        "" => Err(RequestError::Stopped),
+        DONE => Ok(()),
+        failure => Err(RequestError::Failed(failure.to_owned())),
     }
 }
 

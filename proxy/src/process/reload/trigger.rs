@@ -21,7 +21,7 @@ use crate::file_loader::Effect;
 use crate::http::policy::page_files;
 use crate::observe::access_log;
 use crate::process::notify::notify;
-use crate::{acme, file_io, files};
+use crate::{acme, files};
 
 /// Reloads on `hangup` (SIGHUP), for `hsm-proxy reload`, and when the configuration file or a file
 /// that it refers to changes. Never returns.
@@ -87,7 +87,7 @@ async fn follow_triggers(
             notify(&format!("READY=1\nSTATUS={}", outcome.status.replace('\n', " ")));
         }
         if let Some(request) = request {
-            request.answer(outcome.failure.as_deref()).await;
+            request.answer(outcome.failure.as_deref(), &outcome.warnings).await;
         }
     }
 }
@@ -115,7 +115,7 @@ impl Trigger {
 /// The initial delay before retrying after a transient failure.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(2);
 /// The maximum delay between retries.
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The retry timer for a reload that failed transiently, for example because a port was in use.
 pub(crate) struct Backoff {
@@ -141,12 +141,17 @@ impl Backoff {
     }
 }
 
+/// The most warnings that `hsm-proxy reload` prints.
+const MAX_WARNINGS: usize = 100;
+
 /// The result of a reload.
 struct Outcome {
     /// The status text for the service manager.
     status: String,
     /// The settings that were not applied, and the sites that can't be served.
     failure: Option<String>,
+    /// The warnings of what was loaded, for `hsm-proxy reload`.
+    warnings: Vec<String>,
     /// Whether the reload failed but may succeed later without any file changing.
     is_temporary: bool,
 }
@@ -235,7 +240,10 @@ impl WatchedConfig {
 fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) -> Outcome {
     let why = trigger.description();
     let is_requested = matches!(trigger, Trigger::Signal | Trigger::Command);
-    watched.for_document.mark_loaded();
+    // A retry that fails must not hide a change to a file of the running configuration.
+    if trigger != Trigger::Retry {
+        watched.for_document.mark_loaded();
+    }
     if trigger == Trigger::Command {
         let generation = reloader.generation();
         let mut seen = BTreeSet::new();
@@ -274,10 +282,10 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
             reloader.reload_files().map(|()| Vec::new()).map_err(|error| error.to_string())
         }
         Ok(config) => {
-            watched.referenced = referenced(&config);
             let reloaded = if trigger == Trigger::Retry {
                 reloader.retry(&config)
             } else {
+                watched.referenced = referenced(&config);
                 reloader.reload(&config)
             };
             reloaded.map_err(|error| {
@@ -292,6 +300,7 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
             Err(error)
         }
     };
+    let warnings = if outcome.is_ok() { warnings(reloader) } else { Vec::new() };
     let is_applied = outcome.as_ref().is_ok_and(Vec::is_empty);
     let status = match outcome {
         Ok(restart) if restart.is_empty() => {
@@ -332,7 +341,24 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
         }
     };
     let failure = if is_applied { site_errors(reloader) } else { Some(status.clone()) };
-    Outcome { status, failure, is_temporary }
+    Outcome { status, failure, warnings, is_temporary }
+}
+
+/// Returns the warnings of the running configuration, its certificates and its other files.
+fn warnings(reloader: &Reloader) -> Vec<String> {
+    let generation = reloader.generation();
+    let health = generation.health();
+    let problems = health.problems.iter().filter(|it| match &it.problem {
+        Problem::File(file) => {
+            !file.is_error && !generation.warnings.iter().any(|it| **it == *file.reason)
+        }
+        other => !other.is_error(),
+    });
+    let problems = problems.map(|it| format!("{}: {}", it.site, it.problem.finding(&it.site)));
+    let mut all = generation.warnings.iter().cloned().chain(problems);
+    let mut warnings: Vec<_> = all.by_ref().take(MAX_WARNINGS).collect();
+    warnings.extend(all.next().map(|_| "`hsm-proxy check` lists more warnings".to_owned()));
+    warnings
 }
 
 /// Describes the sites that are not served as configured, unless they only wait for an order.
@@ -357,22 +383,17 @@ fn site_errors(reloader: &Reloader) -> Option<String> {
         });
         errors.map(move |error| (name, error))
     });
-    let Some((name, error)) = errors.next() else { return access_log_error(&config) };
+    let Some((name, error)) = errors.next() else {
+        // A route's root may be absent on purpose, like that of certbot's challenges.
+        let mut roots = config.sites.iter().filter_map(files::RequiredRoots::of_site);
+        let root = roots.find_map(|it| generation.files.unusable(it));
+        let log = || config.access_logs().into_iter().find_map(access_log::write_problem);
+        return Some(format!("reloaded, but {}", root.map(str::to_owned).or_else(log)?));
+    };
     let error = failure(name)
         .map_or_else(|| error.finding(name).to_string(), |it| format!("{error}; {it}"));
     let more = if errors.next().is_some() { "; the log has further errors" } else { "" };
     Some(format!("reloaded, but with an error in {name}: {error}{more}"))
-}
-
-/// Describes an access log that the proxy can neither write nor create.
-fn access_log_error(config: &Config) -> Option<String> {
-    let mut files = config.access_logs().into_iter().filter(|path| !access_log::is_stream(path));
-    let check = |path: &Path| {
-        let existing = path.parent().filter(|_| !path.exists()).unwrap_or(path);
-        Ok(rustix::fs::access(Path::new(".").join(existing), rustix::fs::Access::WRITE_OK)?)
-    };
-    let (path, error) = files.find_map(|path| Some((path, file_io::call(path, check).err()?)))?;
-    Some(format!("reloaded, but the access log {} can't be written: {error}", path.display()))
 }
 
 fn referenced(config: &Config) -> WatchedFiles {

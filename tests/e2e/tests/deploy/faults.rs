@@ -30,7 +30,7 @@ use hsm_e2e::{CommandOutput, binary, run, sample_or_full, tool};
 use regex::Regex;
 
 use exceptions::Exception;
-use rows::{Cell, Job, Matrix, SERVERS};
+use rows::{Cell, Fault, Job, Matrix, Resource, SERVERS};
 use world::shell;
 
 /// The time in which `/readyz` must follow a change, as the manual promises.
@@ -75,6 +75,28 @@ fn all_cells_follow_the_rules() {
     let threads = env::var("HSM_TEST_THREADS").map_or(18, |threads| threads.parse().unwrap());
     let unused = template.run_all(cells, threads, PROMISED_LIMIT);
     assert!(filter.is_some() || unused.is_empty(), "no cell needs these exceptions: {unused:#?}");
+}
+
+#[test]
+#[ignore = "needs privileged, etcd, faketime, iproute2, knot, pebble, postgresql, \
+            promtool, python3, softhsm, tinyproxy"]
+fn a_reload_to_an_unusable_path_costs_no_request_and_no_protection() {
+    let matrix = Matrix::load();
+    let rows = matrix.rows["proxy"].iter().filter(|(name, row)| {
+        // No setting names these two.
+        !["--config", "site.cert (file in a directory)"].contains(&name.as_str())
+            && matches!(
+                row.resource,
+                Resource::File(_) | Resource::Directory(_) | Resource::Output(_)
+            )
+    });
+    let cells = rows.map(|(name, _)| Cell {
+        server: "proxy".into(),
+        row: name.clone(),
+        fault: Fault::Misnamed,
+        at_start: false,
+    });
+    Template::create().run_all(cells.collect(), 4, GENEROUS_LIMIT);
 }
 
 /// Creates the template or runs a cell, in the namespaces that [`Template::enter`] has made.

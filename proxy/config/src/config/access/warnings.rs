@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::cell::OnceCell;
 
-use super::AccessRules;
+use super::{AccessRules, AddressFilter};
 use crate::config::route::Pattern;
 use crate::config::{Config, PathMatch, RouteRule, SiteSettings};
 use crate::prefix_map::PrefixMap;
@@ -25,6 +25,9 @@ const CHECKS: [&str; 6] = [
     "`auth-exempt`",
 ];
 
+/// The index of `allow` and `deny` in [`CHECKS`].
+const ADDRESSES: usize = 0;
+
 /// The index of `rate-limits` in [`CHECKS`]. Unlike the others, it doesn't make a prefix skip
 /// patterns.
 const RATE_LIMITS: usize = 3;
@@ -36,10 +39,15 @@ const DEPENDENT_KEYS: [(&str, &str); 3] = [
     ("forward-auth-headers", "forward-auth"),
 ];
 
+const NO_LOGIN: &str = "`auth-exempt` protects nothing without `basic-auth` or `forward-auth`";
+
 /// A route with its effective settings.
 struct Route<'a> {
     rule: &'a RouteRule,
     settings: SiteSettings,
+    addresses: Option<AddressFilter>,
+    /// Whether the route serves requests, and has a deny list of its own.
+    has_deny_list: bool,
     regex: Option<String>,
     pattern: OnceCell<Option<Pattern>>,
     /// Whether the route has checks that differ from the site's.
@@ -50,12 +58,13 @@ struct Route<'a> {
     lacks: [bool; 6],
 }
 
-/// Returns the warnings for a site and its routes. `defaults` is [`Config::default_access_keys`].
+/// Returns the warnings for a site and its routes.
 pub(in crate::config) fn warnings(
     site: &SiteSettings,
     rules: &[Cow<'_, RouteRule>],
-    defaults: &[&'static str],
+    config: &Config,
 ) -> Vec<String> {
+    let defaults = &config.default_access_keys;
     let inherited = AccessRules::from_settings(site);
     let routes: Vec<_> = rules.iter().map(|rule| Route::new(rule, site, &inherited)).collect();
     let mut warnings = unprotected_routes(site, &routes);
@@ -64,23 +73,35 @@ pub(in crate::config) fn warnings(
     let has_login = |it: &SiteSettings| it.basic_auth.is_some() || it.forward_auth.is_some();
     for Route { rule, settings, .. } in &routes {
         if rule.auth_exempt.as_ref().is_some_and(|it| !it.is_empty()) && !has_login(settings) {
-            warnings.push(format!(
-                "{}: `auth-exempt` protects nothing without `basic-auth` or `forward-auth`",
-                rule.name()
-            ));
+            warnings.push(format!("{}: {NO_LOGIN}", rule.name()));
         }
     }
-    // `deny = []` is how a site lifts the default on purpose.
-    let has_deny = site.deny.as_ref().is_some_and(|networks| !networks.is_empty());
-    let has_allow = site.allow.is_some() || site.allow_file.is_some();
-    if (has_deny || site.deny_file.is_some()) && !has_allow && defaults.contains(&"allow") {
-        warnings.push(format!(
-            "site {}: its `deny` also replaces the `allow` of [site-defaults], so all other \
-             clients are admitted: set `allow` in the site too",
-            site.name()
-        ));
+    let name = format!("site {}", site.name());
+    if site.auth_exempt.as_ref().is_some_and(|it| !it.is_empty())
+        && !defaults.contains(&"auth-exempt")
+        && !has_login(site)
+        && !routes.iter().any(|route| has_login(&route.settings))
+    {
+        warnings.push(format!("{name}: {NO_LOGIN}"));
+    }
+    let own = inherited.addresses.as_ref();
+    warnings.extend(lifted((&name, own), ("[site-defaults]", config.default_addresses.as_ref())));
+    for route in routes.iter().filter(|route| route.has_deny_list) {
+        warnings.extend(lifted((&route.rule.name(), route.addresses.as_ref()), ("the site", own)));
     }
     warnings
+}
+
+/// Warns if the deny list of a table admits clients whom an outer table refuses.
+fn lifted(
+    (name, own): (&str, Option<&AddressFilter>),
+    (outer, replaced): (&str, Option<&AddressFilter>),
+) -> Option<String> {
+    let key = own.filter(|_| own != replaced)?.lifted_key(replaced?)?;
+    Some(format!(
+        "{name}: its deny list also replaces the `{key}` of {outer}, so it may admit clients who \
+         are refused there: repeat those entries in its own `{key}`"
+    ))
 }
 
 /// Finds keys of `[site-defaults]` whose check is enabled nowhere.
@@ -90,6 +111,7 @@ pub(in crate::config) fn ineffective_defaults(config: &Config) -> Vec<String> {
         || route_rules.iter().any(|rule| matches!(rule.basic_auth, Some(Some(_))));
     let has_service = sites.iter().any(|site| site.forward_auth.is_some())
         || route_rules.iter().any(|rule| matches!(rule.forward_auth, Some(Some(_))));
+    let exempts_nobody = defaults.contains(&"auth-exempt") && !has_passwords && !has_service;
     DEPENDENT_KEYS
         .into_iter()
         .zip([has_passwords, has_service, has_service])
@@ -99,6 +121,7 @@ pub(in crate::config) fn ineffective_defaults(config: &Config) -> Vec<String> {
         .map(|((key, needed), _)| {
             format!("[site-defaults]: `{key}` protects nothing without `{needed}`")
         })
+        .chain(exempts_nobody.then(|| format!("[site-defaults]: {NO_LOGIN}")))
         .collect()
 }
 
@@ -125,7 +148,14 @@ fn unprotected_routes(site: &SiteSettings, routes: &[Route<'_>]) -> Vec<String> 
                 comparisons += 1;
                 let inner = &routes[other];
                 let is_first = !(0..check).any(|check| outer.adds[check] && inner.lacks[check]);
-                if is_first && inner.takes_requests_from(outer, other < index) {
+                if !inner.lacks[check] {
+                    if other != index && inner.takes_requests_from(outer, other < index) {
+                        warnings.extend(lifted(
+                            (&inner.rule.name(), inner.addresses.as_ref()),
+                            (&outer.rule.name(), outer.addresses.as_ref()),
+                        ));
+                    }
+                } else if is_first && inner.takes_requests_from(outer, other < index) {
                     warnings.push(format!(
                         "{} takes requests from {} without its {key}, because routes inherit only \
                          from the site: set the key in both, even if only to lift it",
@@ -155,7 +185,10 @@ struct Rivals {
 
 impl Rivals {
     fn new(routes: &[Route<'_>], check: usize) -> Self {
-        let lacking = routes.iter().enumerate().filter(|(_, route)| route.lacks[check]);
+        let lacking = routes
+            .iter()
+            .enumerate()
+            .filter(|(_, route)| route.lacks[check] || (check == ADDRESSES && route.has_deny_list));
         let paths = lacking.clone().map(|(index, route)| (index, route.rule.path()));
         let prefixes = lacking.filter_map(|(index, route)| {
             let is_exact = route.rule.path_match == PathMatch::Exact;
@@ -212,6 +245,10 @@ impl<'a> Route<'a> {
                     && site.auth_exempt.iter().flatten().any(|it| !own.exempt.contains(it)),
             ],
             lacks: unset.map(|is_unset| is_unset && !diverts),
+            has_deny_list: rule.sets_addresses()
+                && !diverts
+                && own.addresses.as_ref().is_some_and(AddressFilter::has_deny_list),
+            addresses: own.addresses,
             settings,
         }
     }
@@ -393,6 +430,49 @@ mod tests {
     }
 
     #[test]
+    fn a_deny_list_that_lifts_an_outer_rule_gets_a_warning() {
+        for (outer, inner, key) in [
+            ("allow = ['10.0.0.0/8']", "deny-file = '/d'", Some("allow")),
+            ("allow-file = '/a'", "deny = ['::2']", Some("allow-file")),
+            ("deny-file = '/d'", "deny = ['::2']", Some("deny-file")),
+            ("deny-file = ['/d','/e']", "deny-file = '/d'", Some("deny-file")),
+            ("deny = ['::1']", "deny-file = '/d'", Some("deny")),
+            ("deny = ['::1']", "deny = ['::2'], allow = ['::/0']", Some("deny")),
+            ("deny = ['::1']", "deny = ['::2'], allow = ['::/0','::1']", None),
+            ("deny = ['::1']", "deny = ['::/64']", None),
+            ("deny-file = '/d'", "deny-file = ['/e','/d']", None),
+            ("deny-file = '/d'", "deny = []", None),
+            ("allow-file = '/a'", "allow-file = '/a', deny = ['::2']", None),
+            ("allow = ['::1']", "deny = ['0.0.0.0/0','::/0']", None),
+        ] {
+            for tables in [
+                format!("{inner}, [site-defaults], {outer}"),
+                format!("|path = '/a', {inner}, [site-defaults], {outer}"),
+                format!("{outer}|path = '/a', {inner}"),
+                format!("|path = '/a', {outer}|path = '/a/b', {inner}"),
+            ] {
+                let found = warnings(&tables);
+                let keys: Vec<_> = found.iter().map(|it| it.split('`').nth(1).unwrap()).collect();
+                assert_eq!(keys, key.as_slice(), "{tables}: {found:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_path_in_the_syntax_of_another_router_gets_a_warning() {
+        for path in "/u/{id}/a /o/:id /u/<int:id> /u/[id] /(a|b) /a/.+ /a/.* /{a}/*".split(' ') {
+            let found = warnings(&format!(
+                "[[route]], site = 'a.example', path = \"{}\"",
+                path.replace('|', "\\u007c")
+            ));
+            assert!(found.len() == 1 && found[0].contains("`pattern`"), "{path}: {found:?}");
+        }
+        for path in ["/v1/jobs:run", "/wiki/Rust_(fungus)", "/$metadata", "/c++", "/~ann/@a"] {
+            assert_eq!(warnings(&format!("|path = '{path}', allow = []")), [""; 0]);
+        }
+    }
+
+    #[test]
     fn many_routes_are_compared_only_with_related_ones() {
         let unrelated = |n| {
             format!("|path = '/{n}/a', allow = []|path = '/{n}/b'|pattern = '^/{n}/c', allow = []")
@@ -417,6 +497,8 @@ mod tests {
         for (tables, expected) in [
             ("basic-auth-realm = 'Staff'", "without `basic-auth`"),
             ("|path = '/a', forward-auth-headers = ['X-User']", "without `forward-auth`"),
+            ("auth-exempt = ['::1']", "site a.example: `auth-exempt`"),
+            ("[site-defaults], auth-exempt = ['::1']", "[site-defaults]: `auth-exempt`"),
             (login, "requires a login itself"),
             ("[site-defaults], basic-auth-realm = 'Staff'", "[site-defaults]: `basic-auth-realm`"),
             ("deny = ['::2'], [site-defaults], allow = ['::1']", "also replaces the `allow`"),
@@ -426,6 +508,7 @@ mod tests {
         }
         assert_eq!(warnings(&format!("{login}|path = '/oauth2/', forward-auth = 'off'")), [""; 0]);
         for tables in [
+            "auth-exempt = ['::1']|path = '/a', basic-auth = '/p'",
             "deny = [], [site-defaults], allow = ['::1']",
             "deny = ['::2'], allow = ['::/0'], [site-defaults], allow = ['::1']",
             "basic-auth = 'off', [site-defaults], basic-auth = '/p', basic-auth-realm = 'Staff'",

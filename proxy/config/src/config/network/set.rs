@@ -29,6 +29,16 @@ impl NetworkSet {
         self.v4.starts.is_empty() && self.v6.starts.is_empty()
     }
 
+    /// Whether exactly this network is listed.
+    pub fn lists(&self, network: &Network) -> bool {
+        let Ranges { starts, lengths } =
+            if network.address.is_ipv4() { &self.v4 } else { &self.v6 };
+        let bits = left_aligned(network.address);
+        let same =
+            starts.partition_point(|&it| it < bits)..starts.partition_point(|&it| it <= bits);
+        lengths[same].contains(&Some(network.length))
+    }
+
     /// Returns the prefix length of the most specific network that contains `address`.
     #[inline]
     pub fn longest_match(&self, address: IpAddr) -> Option<u8> {

@@ -78,6 +78,13 @@ impl FromStr for RoutePath {
 
 deserialize_from_str!(RoutePath);
 
+/// Whether a path has a placeholder like `{id}`, `:id`, `<id>` or `[id]`, or a part of a regular
+/// expression. A colon or parenthesis within a segment is common in literal paths.
+pub(super) fn has_placeholder(path: &str) -> bool {
+    path.contains(['{', '<', '[', '|', '^', '\\'])
+        || ["/:", "/(", ".+", ".*"].iter().any(|part| path.contains(part))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -48,7 +48,11 @@ pub(super) fn run_cell(cell: &Cell, limit: Duration) {
     let mut run =
         Run { cell, row, limit, world, injector, violations: Violations::new(), changes: 0 };
     run.start_healthy();
-    run.inject_and_repair();
+    if cell.fault == Fault::Misnamed {
+        run.reload_to_unusable_paths();
+    } else {
+        run.inject_and_repair();
+    }
     for (rule, evidence) in run.violations {
         println!("\nviolation {rule}: {}", evidence.replace('\n', " "));
     }
@@ -101,6 +105,45 @@ impl Run<'_> {
         let recovery = self.await_service(wait::DEFAULT_TIMEOUT);
         recovery.unwrap_or_else(|sample| panic!("no service before the fault: {sample:?}"));
         wait::eventually("curl gets both pages", curl_gets_pages);
+    }
+
+    fn reload_to_unusable_paths(&mut self) {
+        let (path, replacements) = match &self.row.resource {
+            Resource::File(path) => (path, &["missing", "empty", "garbage", "directory"][..]),
+            Resource::Directory(path) => (path, &["missing", "garbage", "directory"][..]),
+            // An empty directory is fine for output.
+            Resource::Output(path) => (path, &["missing", "garbage"][..]),
+            _ => panic!("the row has no path"),
+        };
+        shell("mkdir -m 755 new new/directory");
+        world::replace("new/empty", b"");
+        world::replace("new/garbage", b"<html>Not found</html>\n");
+        let good = fs::read_to_string("proxy/config.toml").unwrap();
+        let reload = |text: &str| {
+            world::replace("proxy/config.toml", text.as_bytes());
+            run(&mut world::command("hsm-proxy", &["reload", "--config", "proxy/config.toml"]))
+        };
+        for name in replacements {
+            let output = reload(&good.replace(&format!("/{path}"), &format!("/new/{name}")));
+            let sample = self.sample();
+            let is_open = (self.row.guard && request("a.test", false, b"").is_ok())
+                || (path.starts_with("networks/") && probes::curl_gets_from("a.test", "127.0.0.2"));
+            // A job may be slow, but no request may fail.
+            let serves = sample.a.is_ok()
+                && sample.b.is_ok()
+                && (sample.job || self.await_service(self.limit).is_ok());
+            for (rule, holds) in
+                [("rejection", output.code == Some(1)), ("service", serves), ("guard", !is_open)]
+            {
+                if !holds {
+                    self.violations
+                        .entry(rule)
+                        .or_default()
+                        .extend([format!("{name}: {output:?} {sample:?} ")]);
+                }
+            }
+            reload(&good).success();
+        }
     }
 
     fn inject_and_repair(&mut self) {

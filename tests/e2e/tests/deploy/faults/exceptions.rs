@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use super::rows::{Cell, read};
+use super::rows::{Cell, Fault, read};
 
 static PAGE: LazyLock<String> = LazyLock::new(|| read("docs/internals/fault-matrix.md"));
 
@@ -38,6 +38,7 @@ impl Exception {
                 && rows.contains(&format!("`{}`", cell.row))
         });
         names_input
+            && cell.fault != Fault::Misnamed
             && lists(faults, &cell.fault.to_string())
             && lists(times, cell.time())
             && rules.split(", ").any(|entry| entry == rule)

@@ -59,10 +59,15 @@ pub(super) fn request(host: &str, has_credentials: bool, body: &[u8]) -> Respons
 
 /// Returns whether curl gets a site's page when it trusts only the root certificate.
 pub(super) fn curl_gets(host: &str) -> bool {
+    curl_gets_from(host, "127.0.0.1")
+}
+
+/// The same for a client with this address.
+pub(super) fn curl_gets_from(host: &str, client: &str) -> bool {
     let line = format!(
         "-sf -m {} --no-alpn --cacert ca/root.pem --capath /nonexistent -u user:secret \
          --cert ca/client.pem --key ca/client.key --resolve {host}:8443:127.0.0.1 \
-         -o /dev/null https://{host}:8443/",
+         --interface {client} -o /dev/null https://{host}:8443/",
         TIMEOUT.as_secs()
     );
     run(&mut command("curl", &line.split(' ').collect::<Vec<_>>())).code == Some(0)

@@ -158,6 +158,8 @@ pub(super) enum Fault {
     /// The disk is full.
     Full,
     Hanging,
+    /// A reload names another path, which is missing, empty or garbage.
+    Misnamed,
 }
 
 impl fmt::Display for Fault {

@@ -47,8 +47,8 @@ copy password/password client/password
 echo 5f0c1e7a9b3d48c2a6e4f8091b7d3c5e2a4f6b8d0c1e3a5f7b9d2c4e6a8f0b1d | tr -d '\n' |
     put unseal/secret
 echo "user:$(openssl passwd -apr1 secret)" | put htpasswd/users
-echo 127.0.0.0/8 | put networks/allowed
-echo 192.0.2.0/24 | put networks/denied
+echo 127.0.0.0/31 | put networks/allowed
+echo 127.0.0.2/31 | put networks/denied
 echo page | put static/root/index.html
 echo unavailable | put errors/pages/502.html
 echo 'Authorization: Bearer token' | put headers/headers

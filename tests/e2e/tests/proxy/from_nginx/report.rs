@@ -93,6 +93,18 @@ fn a_stock_configuration_exits_with_0() {
 }
 
 #[test]
+fn each_imported_site_keeps_its_log() {
+    let logs = ["access_log /srv/a.log;", "access_log off;", "access_log /var/log/nginx/c/d;", ""];
+    let servers =
+        logs.iter().enumerate().map(|(n, log)| server(&format!("a{n}"), &format!("{log} {PASS}")));
+    let imported = Imported::new(&servers.collect::<String>());
+    imported.assert_keys("log", "access = '/srv/a.log'");
+    imported.assert_keys("site.1", "access-log = 'off'");
+    imported.assert_keys("site.2", "access-log = '/var/log/hsm-proxy/c-d.log'");
+    imported.assert_keys("site.3", "access-log = '/var/log/hsm-proxy/access.log'");
+}
+
+#[test]
 fn the_report_starts_with_the_state_of_each_site() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("users"), "ann:abJnggxhB/yWI\n").unwrap();

@@ -18,19 +18,31 @@ impl PlainProxy {
     pub(crate) fn start(directory: &Path, text: &str) -> Self {
         let [address, admin] = address::free();
         let file = directory.join(format!("{}.toml", address.port()));
-        let text = text
-            .replace("[[route]]", "[[route]]\nsite = '*'")
-            .replace("DIR", directory.to_str().unwrap());
-        let config = format!(
-            "[proxy]\nplain-listen = ['{address}']\nadmin-listen = '{admin}'\nworkers = 1\n\
-             [[site]]\nhost = '*'\nplain = 'serve'\n{text}"
-        );
+        let config = Self::configuration(directory, [address, admin], text);
         std::fs::write(&file, config).unwrap();
         std::fs::write(directory.join("users"), super::USERS).unwrap();
         let program =
             Program::start(Command::new(binary("hsm-proxy")).args(["run", "--config"]).arg(&file));
         address::await_port("the proxy", admin);
         Self { address, admin, file, _program: program }
+    }
+
+    fn configuration(directory: &Path, [address, admin]: [SocketAddr; 2], text: &str) -> String {
+        let text = text
+            .replace("[[route]]", "[[route]]\nsite = '*'")
+            .replace("DIR", directory.to_str().unwrap());
+        format!(
+            "[proxy]\nplain-listen = ['{address}']\nadmin-listen = '{admin}'\nworkers = 1\n\
+             [[site]]\nhost = '*'\nplain = 'serve'\n{text}"
+        )
+    }
+
+    /// Replaces the `text` of [`Self::start`], and runs `hsm-proxy reload`.
+    pub(crate) fn reload(&self, text: &str) -> CommandOutput {
+        let directory = self.file.parent().unwrap();
+        let config = Self::configuration(directory, [self.address, self.admin], text);
+        std::fs::write(&self.file, config).unwrap();
+        self.command(&["reload"])
     }
 
     /// Runs a command of `hsm-proxy` with this configuration.
