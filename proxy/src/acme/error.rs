@@ -129,7 +129,10 @@ pub(super) enum AcmeError {
     Certificates(hsm_certs::Error),
     #[error("the CA issued a certificate for a different key")]
     KeyMismatch,
-    #[error("clients would refuse the issued certificate, so the current one stays: {}", printable(.0))]
+    #[error(
+        "clients would refuse the issued certificate, so the current one stays: {}",
+        printable(.0)
+    )]
     Untrusted(String),
     #[error("the order's certificate is the one that it should replace")]
     AlreadyInstalled,

@@ -97,7 +97,7 @@ enum Fault {
 }
 
 impl Fault {
-    /// Returns `None` where webpki supports less than other clients, as with version 1 certificates.
+    /// Returns `None` where webpki supports less than other clients, as with X.509 version 1.
     fn from_webpki(error: &Error, path: &[&X509Certificate<'_>]) -> Option<Self> {
         let constraints = path.iter().filter_map(|it| it.name_constraints().ok().flatten());
         let mut subtrees = constraints
