@@ -39,6 +39,21 @@ fn an_overloaded_device_refuses_the_excess_and_wastes_no_signatures() {
 
 #[test]
 #[ignore = "needs softhsm"]
+fn a_burst_that_takes_longer_than_max_wait_is_served_whole() {
+    let device = TestDevice::test_token();
+    let mut cluster = DeviceCluster::serving(&device, "");
+    cluster.start_link(&device.settings_with("sessions = 1\nmax-wait = '3s'"));
+    wait::eventually("the site is served", || cluster.connect(DEVICE_SITE).is_ok());
+    device.faults("C_Sign delay 60");
+    thread::scope(|scope| {
+        for _ in 0..120 {
+            scope.spawn(|| cluster.connect(DEVICE_SITE).unwrap());
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs softhsm"]
 fn a_blocked_device_holds_up_neither_open_connections_nor_software_keys() {
     let device = TestDevice::test_token();
     let cluster = DeviceCluster::serving(&device, "sessions = 2");
