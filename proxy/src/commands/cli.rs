@@ -397,7 +397,7 @@ fn run_drill(options: &drill::Options) -> ExitCode {
 fn run_reload(service: &Service) -> ExitCode {
     match service.enter().map(|target| {
         request_reload(&target.reload_name(), |warning| {
-            drop(writeln!(std::io::stderr(), "warning: {warning}"))
+            drop(writeln!(std::io::stderr(), "warning: {warning}"));
         })
     }) {
         Ok(Ok(())) => {

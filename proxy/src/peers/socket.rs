@@ -55,7 +55,7 @@ impl Socket {
     /// Waits until the client closes the connection. Never returns if unread data comes first.
     pub(crate) async fn closed_by_client(&self) {
         if let Ok(1..) = poll_fn(|cx| self.tcp.poll_peek(cx, &mut ReadBuf::new(&mut [0]))).await {
-            pending().await
+            pending::<()>().await;
         }
     }
 

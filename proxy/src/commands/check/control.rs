@@ -47,7 +47,7 @@ pub(super) fn report(config: &Config) -> Option<Section> {
             runtime.shutdown_background();
         }
         Err(error) => {
-            report.warn(Kind::ConfigBehind, format!("the controller was not contacted: {error}"))
+            report.warn(Kind::ConfigBehind, format!("the controller was not contacted: {error}"));
         }
     }
     Some(report)

@@ -517,8 +517,6 @@ fn every_kind_of_finding_is_reported_everywhere_until_its_repair() {
     // These need load. The proxy's tests in `budget` and `slow_engines` cause them.
     let under_load = ["overload", "connection-limit", "engine-slow"];
     operator.covered.borrow_mut().extend(under_load.map(String::from));
-    // The proxy's test in `site_options` causes this one.
-    operator.covered.borrow_mut().insert("unprotected".to_owned());
     assert_eq!(*operator.covered.borrow(), kinds(|_| true));
     for kind in kinds(|_| true) {
         assert!(
