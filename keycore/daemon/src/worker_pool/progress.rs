@@ -7,6 +7,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use keycore_wire::{Refusal, RefusalCode};
+use nix::sys::time::TimeSpec;
 use nix::time::ClockId;
 
 use super::{WorkerPool, lock};
@@ -21,7 +22,8 @@ const MAX_STALLED_POLLS: u32 = 10;
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     clocks: Vec<ClockId>,
-    cpu_time: Option<Duration>,
+    /// Only compared, never added: under libfaketime, the times can be negative.
+    cpu_time: Option<Vec<TimeSpec>>,
     polled_at: Duration,
     stalled_polls: u32,
 }
@@ -38,8 +40,7 @@ impl<J, R> WorkerPool<J, R> {
     /// Returns whether a thread has run since the last poll.
     pub(crate) fn poll_progress(&self, now: Duration) -> bool {
         let mut progress = lock(&self.shared.progress);
-        let times = progress.clocks.iter().map(|clock| clock.now().ok().map(Duration::from));
-        let cpu_time: Option<Duration> = times.sum();
+        let cpu_time: Option<Vec<_>> = progress.clocks.iter().map(|it| it.now().ok()).collect();
         if cpu_time.is_none() || cpu_time != progress.cpu_time {
             progress.cpu_time = cpu_time;
             progress.stalled_polls = 0;
