@@ -8,6 +8,7 @@ mod rules;
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use hsm_certs::name_covers;
 use time::OffsetDateTime;
@@ -26,6 +27,9 @@ use rules::{Cleanup, ConfiguredCas, Origin, Stored};
 
 /// Starts the name of a file that belongs to no site. No host name has a plus sign.
 const KEPT_PREFIX: &str = "kept+";
+
+/// Sites that had the same certificate write the same kept file, which no site's lock covers.
+static KEPT_WRITER: Mutex<()> = Mutex::new(());
 
 /// The CAs of the certificates in `acme.state-dir`. Clients may not trust one that is no longer
 /// configured, such as a staging CA.
@@ -79,6 +83,7 @@ pub(super) fn adopt(
         interim.iter().partition(|it| it.path.parent() == files.certificate.parent());
     // The configuration no longer names these files, so a restart would not find them.
     for chain in foreign.into_iter().filter_map(RetainedChain::certificates) {
+        let _writing = KEPT_WRITER.lock().unwrap_or_else(PoisonError::into_inner);
         let kept = kept(files, &chain[0]);
         kept.write(&kept.read().for_other_site(Some(order_params)))?;
         kept.install(&to_pem(&chain))?;
@@ -174,6 +179,7 @@ fn install(
     let mut old = load_valid(files);
     let is_covered = |name: &str| new.names().iter().any(|it| name_covers(it, name));
     if let Some(old) = old.take_if(|old| !old.names().iter().all(|name| is_covered(name))) {
+        let _writing = KEPT_WRITER.lock().unwrap_or_else(PoisonError::into_inner);
         let kept = kept(files, old.leaf());
         kept.write(&files.read())?;
         kept.install(&to_pem(old.certificates()))?;

@@ -106,7 +106,7 @@ fn a_revocation_reaches_every_site_even_if_the_ca_refuses_account_lookups() {
     fixture
         .acme(&format!("revoke --reason key-compromise {}", file.display()), "b.example: renewed");
     wait::until("the wildcard's copy", TIMEOUT, || {
-        (read(hosts[2]) == read(hosts[0])).then_some(())
+        read(hosts[2]).filter(|copy| *copy != old && Some(copy) == read(hosts[0]).as_ref())
     });
     let key = |pem: &str| public_key(pem, fixture.directory.path());
     assert!(hosts.iter().all(|it| key(&read(it).unwrap()) != key(&old)));
