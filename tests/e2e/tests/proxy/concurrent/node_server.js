@@ -24,6 +24,8 @@ let isStopping = false;
 async function respond(request, response, body) {
   const { headers } = request;
   const id = headers["x-id"];
+  // hsm-proxy probes a server that has failed.
+  if (id === undefined) return response.end();
   // nginx sets these two when this is its application.
   const server = headers["x-server"] ?? name;
   const version = headers["x-version"] ?? `HTTP/${request.httpVersion}`;
