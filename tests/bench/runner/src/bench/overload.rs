@@ -200,24 +200,32 @@ impl Trial<'_> {
     }
 
     /// Measures handshakes per second in a closed loop, on an instance without limits or relays.
+    ///
+    /// A start-up or another process can only lower a result, so the best of three counts.
     fn capacity(&self, site: Site) -> Result<f64, Error> {
         let directory = tempfile::tempdir_in(self.settings.scratch)?;
         let scratch = directory.path();
-        let peer = self.start(Settings { scratch, valgrind: None, ..self.settings })?;
+        // What further workers cost on one core must count against their goodput.
+        let proxy_workers = Some(1);
+        let peer =
+            self.start(Settings { scratch, proxy_workers, valgrind: None, ..self.settings })?;
         // Enough to keep the server busy, but too few to count as an overload.
         let concurrency = if site == Site::P256 { 64 } else { 8 };
         let offer =
             |limit| self.client.offer(&peer, site, &format!("{limit} --concurrency {concurrency}"));
         offer("--count 8")?.finish(&peer)?;
-        let load = self.with_cpu_limit(&peer, site, || offer("--duration 2s")?.finish(&peer))?;
-        Ok(load.completed / load.seconds)
+        (0..3).try_fold(0.0, |best: f64, _| {
+            let load =
+                self.with_cpu_limit(&peer, site, || offer("--duration 1500ms")?.finish(&peer))?;
+            Ok(best.max(load.completed / load.seconds))
+        })
     }
 
     /// Starts the server, and waits until it signs.
     fn start(&self, mut settings: Settings<'_>) -> Result<Peer, Error> {
         let peer = match self.server {
             Server::Ours { workers } => {
-                settings.proxy_workers = Some(workers);
+                settings.proxy_workers.get_or_insert(workers);
                 Peer::ours(&settings)?
             }
             Server::Nginx { .. } => Peer::nginx(&settings)?,
