@@ -1,5 +1,6 @@
 //! Decides whether a command is for `hsm-proxy dev`, or for the proxy of a configuration file.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::DEFAULT_CONFIG;
@@ -148,7 +149,15 @@ fn directories_upward() -> impl Iterator<Item = PathBuf> {
 
 /// Returns the default state directory of each `dev` that runs in the working directory or above.
 fn running_state_dirs() -> impl Iterator<Item = PathBuf> {
-    directories_upward().map(|it| it.join(DEFAULT_STATE_DIR)).filter(|it| dev::is_running(it))
+    let state_dirs = directories_upward().map(|it| it.join(DEFAULT_STATE_DIR));
+    state_dirs.filter(|it| has_related_owner(it) && dev::is_running(it))
+}
+
+/// Whether the directory belongs to this user, or to the owner of the working directory, who may be
+/// using sudo. Anyone can start a `dev` in a shared parent such as /tmp.
+fn has_related_owner(state_dir: &Path) -> bool {
+    let owner = |path: &Path| path.metadata().ok().map(|it| it.uid());
+    [Some(rustix::process::geteuid().as_raw()), owner(Path::new("."))].contains(&owner(state_dir))
 }
 
 fn serves(state_dir: &Path, file: &Path) -> bool {

@@ -242,6 +242,21 @@ fn a_command_without_options_means_dev_only_if_there_is_no_production() {
 }
 
 #[test]
+#[ignore = "needs root"]
+fn the_dev_of_another_user_counts_only_in_that_users_directories() {
+    let shared = tempfile::tempdir().unwrap();
+    let _dev = Dev::start(shared.path(), "--listen 127.0.0.1:0");
+    let below = shared.path().join("below");
+    fs::create_dir(&below).unwrap();
+    let give_away = |path: &Path| std::os::unix::fs::chown(path, Some(65534), None).unwrap();
+    let error = || run(&mut proxy(&below, "explain https://localhost/")).stderr;
+    give_away(&shared.path().join(".hsm-dev"));
+    assert!(!error().contains(".hsm-dev"), "{}", error());
+    give_away(&below);
+    assert_has(&error(), "../.hsm-dev");
+}
+
+#[test]
 #[ignore = "slow"]
 fn each_example_starts_or_names_its_missing_file() {
     let project = tempfile::tempdir().unwrap();
