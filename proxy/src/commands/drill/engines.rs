@@ -49,15 +49,23 @@ impl ChosenEngine {
         }
     }
 
-    /// Checks that another engine can sign, and that the proxy uses it.
+    /// Checks that another engine can sign, has this one's devices, and is used by the proxy.
     pub(super) fn check_failover(&self, config: &Config) -> Result<(), Error> {
         let mut reasons = Vec::new();
         let keys = unauthenticated_keys(config, &mut reasons);
+        let mut usable = keys.query_devices();
+        usable.retain(|(_, device)| device.problem.is_none());
+        let devices_of = |engine: &str| -> Vec<_> {
+            usable.iter().filter(|(it, _)| it == engine).map(|(_, device)| &device.name).collect()
+        };
+        let needed = devices_of(&self.name);
         for (engine, finding) in keys.query_health().filter(|(engine, _)| *engine != self.name) {
-            let cause = match finding {
-                Some(finding) => finding.cause,
-                None if is_in_use(&engine, config) => return Ok(()),
-                None => "the proxy does not use it".to_owned(),
+            let missing = needed.iter().find(|device| !devices_of(&engine).contains(device));
+            let cause = match (finding, missing) {
+                (Some(finding), _) => finding.cause,
+                (None, Some(device)) => format!("it can't use the device {device}"),
+                (None, None) if is_in_use(&engine, config) => return Ok(()),
+                (None, None) => "the proxy does not use it".to_owned(),
             };
             reasons.push(format!("{engine}: {cause}"));
         }

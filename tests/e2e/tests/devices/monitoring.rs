@@ -1,7 +1,7 @@
 //! How a device and its outage appear to operators.
 
-use hsm_e2e::{Browser, wait};
-use hsm_hosts::device::{TestDevice, link_settings};
+use hsm_e2e::{Browser, binary, run, wait};
+use hsm_hosts::device::{DeviceLink, TestDevice, link_settings};
 use serde_json::Value;
 
 use crate::cluster::{DEVICE_SITE, DeviceCluster, SOFTWARE_SITE};
@@ -167,4 +167,29 @@ fn the_status_page_has_a_card_for_devices() {
     for expected in [">Serving, but no engine can use device main<", ">main at engine-1<"] {
         assert!(document.contains(expected), "{expected}: {document}");
     }
+}
+
+#[test]
+#[ignore = "needs softhsm"]
+fn a_drill_spares_the_only_engine_that_has_the_device() {
+    let device = TestDevice::test_token();
+    let mut cluster = DeviceCluster::serving(&device, "");
+    cluster.link = None;
+    cluster.await_state("down");
+    let engines = &cluster.engines;
+    let sockets = engines.path("only-0");
+    std::fs::create_dir(&sockets).unwrap();
+    std::fs::hard_link(engines.path("run/device-0.sock"), sockets.join("device-0.sock")).unwrap();
+    let _link = DeviceLink::start(&engines.path(""), "main", &sockets, &device.settings_with(""));
+    wait::eventually("engine 0 has the device", || cluster.connect(DEVICE_SITE).is_ok());
+
+    let drill = |engine| {
+        let mut command = engines.command(&binary("hsm-proxy"), &["drill", "--kill", engine]);
+        command.args(["--config", "proxy.toml", "--server-name", SOFTWARE_SITE, "--yes"]);
+        command.args(["--ca", "root.pem", "--for", "1s", "--max-restart", "60s"]);
+        run(command.args(["--around", "500ms", "--rate", "20", "--max-latency", "30s"]))
+    };
+    let refused = drill("0");
+    assert!(refused.stderr.contains("engine-1.sock: it can't use the device main"), "{refused:?}");
+    drill("1").success();
 }
