@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn connections_stay_with_their_socket_and_new_clients_go_to_the_newest_socket_set() {
-        let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let [address] = hsm_hosts::address::free();
         let mut port = Port::bind(address, 3).unwrap();
         assert_eq!(Port::bind(address, 3).err().unwrap().kind(), io::ErrorKind::AddrInUse);
         for socket_set in [0, 1, 2, 3, 0] {

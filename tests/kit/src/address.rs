@@ -1,7 +1,9 @@
 //! Reserves loopback ports, and waits until a program listens.
 
+use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::ops::Range;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
@@ -14,22 +16,35 @@ use crate::wait;
 /// A generous timeout for operations that take milliseconds on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Ports below Linux's ephemeral range. No `bind` to port 0 and no outgoing connection gets them.
+const PORTS: Range<u16> = 20_000..30_000;
+
 /// Reserves a loopback address, for a program that can't report a port that it chose itself.
 ///
-/// The TCP port stays reserved until this process exits, so tests that run in parallel never get
-/// the same one, not even while a server restarts. The reservation is a socket that is bound with
-/// `SO_REUSEADDR` and does not listen. Linux then gives the port to no `bind` to port 0 and to no
-/// outgoing connection, but lets a server with `SO_REUSEADDR` listen on it. The UDP port with the
-/// same number is not reserved.
+/// The port stays reserved for TCP and UDP until this process exits, so tests that run in parallel
+/// never get the same one, not even while a server restarts. The reservation is a bound TCP socket
+/// that does not listen. A server with `SO_REUSEADDR` can still listen on its port.
 pub fn reserve() -> io::Result<SocketAddr> {
+    // A random start avoids the ports to which clients of an earlier test may still connect.
+    let start = RandomState::new().hash_one(0) as usize % PORTS.len();
+    reserve_first(PORTS.skip(start).chain(PORTS))
+}
+
+fn reserve_first(ports: impl Iterator<Item = u16>) -> io::Result<SocketAddr> {
     static RESERVED: Mutex<Vec<Socket>> = Mutex::new(Vec::new());
-    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-    socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into())?;
-    // Set after binding. Otherwise the kernel may choose a port that is already reserved.
-    socket.set_reuse_address(true)?;
-    let address = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
-    RESERVED.lock().unwrap_or_else(PoisonError::into_inner).push(socket);
-    Ok(address)
+    for port in ports {
+        let address = SocketAddr::from(([127, 0, 0, 1], port));
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+        match socket.bind(&address.into()).and_then(|()| UdpSocket::bind(address).map(drop)) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => continue,
+            bound => bound?,
+        }
+        // Set after binding, which must fail if the port is already reserved.
+        socket.set_reuse_address(true)?;
+        RESERVED.lock().unwrap_or_else(PoisonError::into_inner).push(socket);
+        return Ok(address);
+    }
+    Err(io::ErrorKind::AddrInUse.into())
 }
 
 /// Returns `COUNT` addresses from [`reserve`].
@@ -83,5 +98,12 @@ mod tests {
             let other = TcpListener::bind("127.0.0.1:0").unwrap();
             assert!(!reserved.contains(&other.local_addr().unwrap()));
         }
+    }
+
+    #[test]
+    fn ports_that_are_reserved_or_used_for_udp_are_skipped() {
+        let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let taken = [reserve().unwrap().port(), udp.local_addr().unwrap().port()];
+        assert!(!taken.contains(&reserve_first(taken.into_iter().chain(PORTS)).unwrap().port()));
     }
 }

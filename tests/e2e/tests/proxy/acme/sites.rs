@@ -1,7 +1,7 @@
 //! Sites with their own challenge types, TSIG keys and DNS programs, against one Knot server.
 
 use std::fs::{self, File};
-use std::net::{SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
@@ -67,9 +67,7 @@ fn sites_use_their_own_challenge_settings_and_check_tests_them() {
         tool::require_all(["knotd", "kdig", "keymgr", "knsupdate"]);
     let directory = tempfile::tempdir().unwrap();
     let home = directory.path();
-    // `address::free` reserves only TCP ports, so check that the UDP port is free too.
-    let mut candidates = address::free::<4>().into_iter();
-    let dns = candidates.find(|address| UdpSocket::bind(address).is_ok()).unwrap();
+    let [dns] = address::free();
     let program = home.join("single-value");
     write_single_value_program(&program, &knsupdate, dns);
     let knot_key = run(Command::new(keymgr).args(["-t", "first", "hmac-sha512"])).success();

@@ -1,7 +1,6 @@
 //! `hsm-proxy check` looks up CAA records at Knot. Pebble does not enforce them.
 
 use std::fs::{self, File};
-use std::net::UdpSocket;
 use std::process::Command;
 
 use hsm_e2e::{Program, address, tool, wait};
@@ -90,8 +89,7 @@ const FOREIGN: [&str; 4] = [
 fn check_reports_whom_the_caa_records_allow() {
     let knotd = tool::require("knotd");
     let mut fixture = Fixture::new();
-    // `address::free` reserves only TCP ports.
-    let dns = address::free::<4>().into_iter().find(|it| UdpSocket::bind(it).is_ok()).unwrap();
+    let [dns] = address::free();
     fixture.authority.set_resolver(dns);
     let foreign = FOREIGN.map(|line| line.split_once(':').unwrap().0);
     let foreign = format!("[[passthrough]]\nhost = {foreign:?}\nto = 'tcp://{dns}'\n");
