@@ -1,4 +1,4 @@
-//! The choice between real engines whose replies are delayed by relays.
+//! Engine choice and overload, with real engines whose replies are delayed by relays.
 //!
 //! A busy machine can add tens of milliseconds to any engine, so smaller delays and throughput are
 //! left to `cargo xtask bench overload`.
@@ -7,9 +7,11 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use hsm_bench_clients::http3;
 use hsm_e2e::{Stack, StandaloneProxy, binary, run, wait};
 use hsm_hosts::DelayRelay;
 use serde_json::Value;
+use tokio::task::JoinSet;
 
 const DELAY: Duration = Duration::from_millis(400);
 
@@ -18,7 +20,7 @@ const BATCH: u64 = 100;
 
 #[test]
 fn a_slow_engine_is_avoided_and_reported_until_it_recovers() {
-    let setup = Setup::start(2);
+    let setup = Setup::start(2, "");
     let is_shared = || setup.batch(2).iter().all(|&answers| answers >= BATCH / 4);
     wait::eventually("equal engines share the load", is_shared);
 
@@ -34,10 +36,34 @@ fn a_slow_engine_is_avoided_and_reported_until_it_recovers() {
 
 #[test]
 fn a_distant_engine_that_is_the_only_one_serves_every_handshake() {
-    let setup = Setup::start(1);
+    let setup = Setup::start(1, "");
     setup.relays[0].set_delay(DELAY);
     assert!(setup.batch(32)[0] >= BATCH);
     assert!(!setup.is_reported(0));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_quic_flood_is_shed_and_newer_clients_are_served() {
+    let setup = Setup::start(1, "[limits]\nsignatures-per-site = 1");
+    setup.relays[0].set_delay(DELAY);
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let tls = http3::tls_config_with_ca(&setup.stack.ca()).unwrap();
+        let client = http3::Client::new(setup.proxy.tls, tls).unwrap();
+        let mut visitors = JoinSet::new();
+        // Five times the capacity, but too few clients to reach the queue's limit or a timeout.
+        for _ in 0..100 {
+            let client = client.clone();
+            visitors.spawn(async move { client.connect("localhost").await?.get("/").await });
+            tokio::time::sleep(DELAY / 5).await;
+        }
+        let outcomes = visitors.join_all().await;
+        let errors: Vec<_> = outcomes.iter().filter_map(|it| it.as_ref().err()).collect();
+        assert!(errors.iter().all(|it| it.to_string().ends_with("error 80")), "{errors:?}");
+        let mut after_refusal = outcomes.iter().skip_while(|it| it.is_ok());
+        assert!(after_refusal.any(Result::is_ok), "{outcomes:?}");
+        client.connect("localhost").await.unwrap();
+    });
 }
 
 struct Setup {
@@ -48,7 +74,7 @@ struct Setup {
 }
 
 impl Setup {
-    fn start(engines: u16) -> Self {
+    fn start(engines: u16, tables: &str) -> Self {
         let stack = Stack::start();
         let start_relay = |index| {
             let socket = stack.state_dir().join(format!("relay-{index}.sock"));
@@ -56,7 +82,8 @@ impl Setup {
         };
         let (relays, sockets): (_, Vec<_>) = (0..engines).map(start_relay).unzip();
         let mut proxy = StandaloneProxy::new(stack.state_dir());
-        proxy.start(&sockets, &stack.password_file("web"), &proxy.site("localhost"));
+        proxy.http3 = true;
+        proxy.start(&sockets, &stack.password_file("web"), &(proxy.site("localhost") + tables));
         Self { proxy, relays, sockets, stack }
     }
 
