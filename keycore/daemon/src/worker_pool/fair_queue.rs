@@ -36,7 +36,7 @@ pub(super) trait TaskQueue<J>: Default {
 
 /// The property by which a [`RoundRobin`] separates tasks.
 trait Lane: Copy + Eq + Hash {
-    fn of<J>(task: &Task<J>) -> Self;
+    fn from_task<J>(task: &Task<J>) -> Self;
 }
 
 impl<J> FairQueue<J> {
@@ -58,7 +58,7 @@ impl<J, L: Lane, Q: TaskQueue<J>> TaskQueue<J> for RoundRobin<L, Q> {
     }
 
     fn push(&mut self, task: Task<J>) {
-        let lane = L::of(&task);
+        let lane = L::from_task(&task);
         let queue = self.lanes.entry(lane).or_default();
         if queue.len() == 0 {
             self.rotation.push_back(lane);
@@ -114,19 +114,19 @@ impl<J> TaskQueue<J> for VecDeque<Task<J>> {
 }
 
 impl Lane for ClientGroup {
-    fn of<J>(task: &Task<J>) -> Self {
+    fn from_task<J>(task: &Task<J>) -> Self {
         task.group
     }
 }
 
 impl Lane for Option<SpkiSha256> {
-    fn of<J>(task: &Task<J>) -> Self {
+    fn from_task<J>(task: &Task<J>) -> Self {
         task.key
     }
 }
 
 impl Lane for ConnectionId {
-    fn of<J>(task: &Task<J>) -> Self {
+    fn from_task<J>(task: &Task<J>) -> Self {
         task.connection
     }
 }
