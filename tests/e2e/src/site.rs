@@ -142,7 +142,12 @@ impl Installation {
         for &replica in replicas {
             hsm.arg("--engine").arg(self.socket(replica));
         }
-        hsm.args(arguments.list());
+        let arguments = arguments.list();
+        // The search for primes takes a random time, and yields the CPU to other programs.
+        if arguments.contains(&"rsa") && !arguments.contains(&"--timeout") {
+            hsm.args(["--timeout", "5m"]);
+        }
+        hsm.args(arguments);
         hsm
     }
 

@@ -86,7 +86,7 @@ fn a_new_cluster_issues_a_chain_that_openssl_accepts() {
     cluster
         .as_user(
             "ca",
-            "key generate-asymmetric-pair rsa --modulus-size-bits 3072 --label intermediate",
+            "key generate-asymmetric-pair rsa --modulus-size-bits 2048 --label intermediate",
         )
         .success();
     cluster
