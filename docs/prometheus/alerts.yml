@@ -44,7 +44,7 @@ groups:
         expr: rate(hsm_proxy_certificate_lookups_total{result="unusable"}[5m]) > 0
         labels: {severity: warning}
         annotations: {summary: A certificate in a directory or the cluster is unusable.}
-      # Deliberate errors don't count, nor do requests for dotfiles that the upstream drops.
+      # Deliberate errors don't count, nor do requests that a working server drops.
       - alert: ServerErrors
         expr: >-
           sum by (instance, site) (rate(hsm_proxy_requests_total{status="5xx"}[5m]))
@@ -54,6 +54,15 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations: {summary: More than 5 % of a site's requests fail. See the proxy's log.}
+      # Scanners add to a site's usual traffic, whereas crashes replace it.
+      - alert: RequestsDropped
+        expr: >-
+          2 * sum by (instance, site) (rate(hsm_proxy_server_errors_total{cause="dropped"}[5m]))
+          > (sum by (instance, site) (rate(hsm_proxy_requests_total{status="2xx"}[6h])) > 0.1
+          > 2 * sum by (instance, site) (rate(hsm_proxy_requests_total{status="2xx"}[5m])))
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: An upstream drops most of a site's usual requests. See its log.}
       - alert: PassthroughUnreachable
         expr: rate(hsm_proxy_passthrough_connections_total{result="unreachable"}[5m]) > 0
         labels: {severity: critical}

@@ -230,6 +230,8 @@ struct Tried {
     /// Set once the request waits for a restart of the only server.
     restart_deadline: Option<Instant>,
     fallbacks: Vec<Fallback>,
+    /// The address that seemed to drop the request on purpose. Another's success disproves that.
+    dropped_by: Option<Rc<Pool>>,
     session: Session,
 }
 
@@ -434,8 +436,9 @@ impl Upstreams {
                 let has_waited = tried.restart_deadline.is_some();
                 let is_routine = endpoint.is_standby() || endpoint.is_gone() || has_waited;
                 let path = path.as_ref();
-                if let Some((record, path)) = record.zip(path) {
-                    record.is_dropped_scan.set(is_dropped_scan(&error.failure, path.path()));
+                let is_deliberate = is_deliberate_drop(pool, &error.failure);
+                if let Some(record) = record {
+                    record.is_deliberate_drop.set(is_deliberate);
                 }
                 match (step, error.response.take()) {
                     (Step::Stop, Some(response)) => {
@@ -452,12 +455,21 @@ impl Upstreams {
                     _ if falls_back && is_routine => {}
                     _ => record_failure(upstream, pool, &error.failure, path, addresses > 1),
                 }
+                // Without a retry, nothing would expose a server that crashes on POST requests.
+                if is_deliberate
+                    && step == Step::Stop
+                    && group.has_alternative(upstream, &tried)
+                    && upstream.members.iter().all(|it| !it.is_backup)
+                {
+                    endpoint.health.blame();
+                }
                 match error.outgoing.filter(|_| step != Step::Stop).and_then(Outgoing::rewind) {
                     Some(again) => outgoing = again,
                     None => return tried.give_up(error.failure, record),
                 }
                 if step == Step::FailOver {
                     tried.preferred = falls_back.then_some(index);
+                    tried.dropped_by = is_deliberate.then(|| Rc::clone(pool));
                     last_error = error.failure;
                 }
                 if step != Step::Resend {
@@ -470,6 +482,14 @@ impl Upstreams {
             response.1.path = path;
             let status = response.0.status();
             pool.count_response(status);
+            // A backup may be a maintenance page, which answers everything.
+            if let Some(other) = &tried.dropped_by
+                && status.is_success()
+                && !upstream.members[index].is_backup
+            {
+                other.endpoint().health.blame();
+                other.endpoint().error_rate.failed(&last_error);
+            }
             let is_error = || status.is_server_error() || send::is_listed(pool, status);
             let cookie = match tried.session {
                 Session::Healthy => None,
@@ -560,23 +580,18 @@ fn record_failure(
     path: Option<&PathAndQuery>,
     has_others: bool,
 ) {
-    let path = path.map_or("", PathAndQuery::path);
     if failure.is_upstream_error() {
-        pool.log_failure(failure, path);
+        pool.log_failure(failure, path.map_or("", PathAndQuery::path));
     }
-    if is_dropped_scan(failure, path) {
-        return;
-    }
-    if is_server_at_fault(pool, failure) {
+    if is_server_at_fault(pool, failure) && !is_deliberate_drop(pool, failure) {
         pool.endpoint().error_rate.failed(failure);
     }
     update_health(upstream, pool, failure, has_others);
 }
 
-/// Whether the server has dropped a request for a dotfile. Scanners send those by the hundred, and
-/// servers are commonly set up to drop them. Any other dropped request may be a crash.
-fn is_dropped_scan(failure: &ForwardError, path: &str) -> bool {
-    failure.is_dropped() && path.split('/').any(|it| it.starts_with('.') && it != ".well-known")
+/// Whether a server that passes its probes has dropped the request, as many do with scanners.
+fn is_deliberate_drop(pool: &Pool, failure: &ForwardError) -> bool {
+    failure.is_dropped() && !pool.endpoint().health.has_failed_probe()
 }
 
 fn is_server_at_fault(pool: &Pool, failure: &ForwardError) -> bool {

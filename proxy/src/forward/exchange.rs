@@ -245,8 +245,8 @@ async fn forward(
     let mut response = match respond(&context, parts, body, add_headers).await {
         Ok(response) => response,
         Err(failure) => {
-            let is_scan = servers.is_some_and(|it| it.is_dropped_scan.get());
-            record.error = is_scan.then_some(ServerError::Dropped);
+            let is_dropped = servers.is_some_and(|it| it.is_deliberate_drop.get());
+            record.error = is_dropped.then_some(ServerError::Dropped);
             let failure = log_failure(client, Some(site.name()), failure);
             policy.error_response(&failure, version).map(Source::local)
         }

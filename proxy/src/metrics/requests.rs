@@ -57,7 +57,7 @@ labels! {
         Failure = "failure",
         /// A fixed response, or the refusal of a method or an HTTP version.
         Deliberate = "deliberate",
-        /// The upstream dropped a request for a dotfile, as with nginx's `return 444`.
+        /// A server that passes its probes dropped the request, as with nginx's `return 444`.
         Dropped = "dropped",
     }
 }

@@ -15,8 +15,8 @@ pub(crate) struct UpstreamRecord {
     /// The latest attempt. Always `None` unless `is_recording` is set.
     server: RefCell<Option<UpstreamAttempt>>,
     is_recording: bool,
-    /// Whether the last failure was a dropped request for a dotfile.
-    pub(crate) is_dropped_scan: Cell<bool>,
+    /// Whether the last failure was a request that a working server dropped.
+    pub(crate) is_deliberate_drop: Cell<bool>,
 }
 
 /// The server and timings of one upstream attempt.
@@ -35,7 +35,12 @@ pub(crate) struct UpstreamAttempt {
 impl UpstreamRecord {
     /// Creates a record. Attempts are recorded only if `is_recording` is set.
     pub(crate) fn new(trace: Option<Rc<RequestTrace>>, is_recording: bool) -> Self {
-        Self { trace, server: RefCell::new(None), is_recording, is_dropped_scan: Cell::new(false) }
+        Self {
+            trace,
+            server: RefCell::new(None),
+            is_recording,
+            is_deliberate_drop: Cell::new(false),
+        }
     }
 
     /// Creates a record that records attempts but has no trace.

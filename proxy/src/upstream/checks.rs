@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{CONNECTION, HOST, HeaderValue, USER_AGENT};
-use http::{Request, StatusCode, Uri};
+use http::{Method, Request, StatusCode, Uri};
 use http_body_util::BodyExt;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -264,6 +264,9 @@ async fn probe(
     let mut connection = Connection::open(target, endpoint, settings, None, permit, false).await?;
     let mut request = Request::new(RequestBody::empty());
     *request.uri_mut() = Uri::from(path.clone());
+    if path.as_str() == "*" {
+        *request.method_mut() = Method::OPTIONS;
+    }
     let headers = request.headers_mut();
     let url_host = || match server.url.address() {
         UpstreamAddress::Tcp { authority, .. } => HeaderValue::try_from(authority.as_str()).ok(),

@@ -42,6 +42,9 @@ pub(super) struct Health {
     is_confirmed: AtomicBool,
     /// Whether the server has dropped a request since the last probe began.
     has_dropped: AtomicBool,
+    has_failed_probe: AtomicBool,
+    /// Whether all of `failures` may have been deliberate drops.
+    may_be_deliberate: AtomicBool,
     /// Whether the last health check failed, even if the server is still up.
     has_failed_check: AtomicBool,
     last_failure: Mutex<Option<Failure>>,
@@ -119,6 +122,8 @@ impl Health {
             was_checked: AtomicBool::new(false),
             is_confirmed: AtomicBool::new(false),
             has_dropped: AtomicBool::new(false),
+            has_failed_probe: AtomicBool::new(false),
+            may_be_deliberate: AtomicBool::new(false),
             has_failed_check: AtomicBool::new(false),
             last_failure: Mutex::new(None),
         }
@@ -186,6 +191,7 @@ impl Health {
     /// long.
     pub(super) fn failed(&self) -> Option<Duration> {
         self.is_confirmed.store(false, Relaxed);
+        self.blame();
         self.count_failure()
     }
 
@@ -194,9 +200,15 @@ impl Health {
     pub(super) fn dropped(&self) -> Option<Duration> {
         if self.failures.load(Relaxed) == 0 {
             self.is_confirmed.store(true, Relaxed);
+            self.may_be_deliberate.store(true, Relaxed);
         }
         self.has_dropped.store(true, Relaxed);
         self.count_failure()
+    }
+
+    /// Records that a failure counts as a fault, so that no probe shortens the ejection.
+    pub(super) fn blame(&self) {
+        self.may_be_deliberate.store(false, Relaxed);
     }
 
     fn count_failure(&self) -> Option<Duration> {
@@ -225,14 +237,29 @@ impl Health {
 
     /// Returns whether the server needs a probe, which the caller must then make.
     pub(super) fn begin_probe(&self) -> bool {
-        self.failures.load(Relaxed) > 0
+        (self.failures.load(Relaxed) > 0 || self.has_failed_probe())
             && !self.is_down()
-            && (self.has_dropped.swap(false, Relaxed) || self.has_failed_last())
+            && (self.has_dropped.swap(false, Relaxed) || !self.is_confirmed.load(Relaxed))
     }
 
-    /// Records for reports whether the server answers. It does not affect ejection.
+    /// Records whether the server answers. If so, an ejection for deliberate drops ends.
     pub(super) fn record_probe(&self, has_passed: bool) {
+        self.has_failed_probe.store(!has_passed, Relaxed);
         self.is_confirmed.store(has_passed, Relaxed);
+        if self.may_be_deliberate.swap(false, Relaxed) && has_passed {
+            self.succeeded();
+            self.ejected_until.fetch_min(self.now(), Relaxed);
+        }
+    }
+
+    /// Records that the server is running, but has dropped the probe.
+    pub(super) fn record_dropped_probe(&self) {
+        self.has_failed_probe.store(true, Relaxed);
+        self.is_confirmed.store(true, Relaxed);
+    }
+
+    pub(super) fn has_failed_probe(&self) -> bool {
+        self.has_failed_probe.load(Relaxed)
     }
 
     /// Records a passed health check for reports.
@@ -415,6 +442,9 @@ mod tests {
         let health = health();
         assert!(!health.begin_probe());
         while health.dropped().is_none() {}
+        health.record_probe(true);
+        assert!(health.is_up());
+        while health.dropped().is_none() {}
         assert!(!health.is_failing() && health.begin_probe());
         health.record_probe(false);
         health.dropped();
@@ -423,6 +453,10 @@ mod tests {
         health.record_probe(true);
         assert!(!health.is_failing() && !health.begin_probe() && !health.is_up());
         assert_eq!(health.reported_state(), ServerState::Cooldown);
+        // A visitor can come before the probe that would pass.
+        health.record_probe(false);
+        health.succeeded();
+        assert!(health.begin_probe());
     }
 
     #[tokio::test(start_paused = true)]

@@ -72,7 +72,17 @@ impl Target {
 
     async fn probe(self, endpoint: Arc<Endpoint>, settings: Rc<Settings>) {
         let has_passed = match self {
-            Self::Server(server, host) => answers(&server, &endpoint, host, &settings).await,
+            Self::Server(server, host) => {
+                let ask = |target| request(&server, &endpoint, target, host.clone(), &settings);
+                let result = ask("/").await;
+                // Web servers answer `OPTIONS *` themselves, whatever their rules for paths are.
+                if matches!(result, Err(CheckError::ConnectionFailed(_)))
+                    && is_answer(&server, &ask("*").await)
+                {
+                    return endpoint.health.record_dropped_probe();
+                }
+                is_answer(&server, &result)
+            }
             Self::Passthrough(addresses) => {
                 let connected = timeout(PROBE_TIMEOUT, addresses.connect(&endpoint, false)).await;
                 matches!(connected, Ok(Ok(_)))
@@ -82,19 +92,19 @@ impl Target {
     }
 }
 
-/// Whether a server answers `GET /` with anything that does not count toward its ejection. For a
-/// stream, a connection is enough.
-async fn answers(
+/// Sends a probe. For a stream, it only connects.
+async fn request(
     server: &Server,
     endpoint: &Endpoint,
+    target: &'static str,
     site: Option<HostHeader>,
     settings: &Settings,
-) -> bool {
+) -> Result<(), CheckError> {
     let options = &server.options;
     let check = Check {
         kind: match server.url.protocol() {
             UpstreamProtocol::Opaque | UpstreamProtocol::Postgresql => HealthCheck::Tcp,
-            _ => HealthCheck::Http(PathAndQuery::from_static("/")),
+            _ => HealthCheck::Http(PathAndQuery::from_static(target)),
         },
         port: None,
         closes_streams: false,
@@ -106,10 +116,16 @@ async fn answers(
         rise: 1,
         fall: 1,
     };
-    match run(server, endpoint, &check, settings).await {
+    run(server, endpoint, &check, settings).await
+}
+
+/// Whether a request with this result would not count toward the server's ejection.
+fn is_answer(server: &Server, result: &Result<(), CheckError>) -> bool {
+    let options = &server.options;
+    match result {
         Ok(()) | Err(CheckError::IncompleteBody(_)) => true,
         Err(CheckError::Status(status)) => {
-            !status.is_server_error() || !ErrorStatus::is_listed(&options.retry_statuses, status)
+            !status.is_server_error() || !ErrorStatus::is_listed(&options.retry_statuses, *status)
         }
         Err(CheckError::ForwardError(ForwardError::UpstreamTls(_))) => {
             options.tls_name_follows_host

@@ -19,14 +19,15 @@ fn await_report(proxy: &PlainProxy, part: &str) {
     wait::eventually(part, || report(proxy, "/readyz").contains(part));
 }
 
-/// Drops requests for dotfiles and other hosts, like nginx with `return 444`. Reports its answers.
-fn serve(listener: TcpListener) -> mpsc::Receiver<()> {
+/// Drops the `refused` requests and those for other hosts, like nginx with `return 444`. Reports
+/// its answers.
+fn serve(listener: TcpListener, refused: &'static str) -> mpsc::Receiver<()> {
     let (sender, answers) = mpsc::channel();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().map_while(Result::ok) {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let head: String = lines.take_while(|line| !line.is_empty()).collect();
-            if head.contains("host: a.test") && !head.contains("GET /.") {
+            if head.contains("host: a.test") && !head.contains(refused) {
                 let _may_be_closed = stream.write_all(b"HTTP/1.0 404 Not Found\r\n\r\n");
                 let _may_be_ignored = sender.send(());
             }
@@ -48,24 +49,64 @@ fn repaired_servers_need_no_visitor_and_scanners_raise_no_finding() {
     let visit = |path| proxy.curl(path, &["-H", "Host: a.test"]);
     assert!(visit("/[1-6]").starts_with("502"));
     await_report(&proxy, "upstream-down");
-    let answers = [main, backup].map(|it| serve(TcpListener::bind(it).unwrap()));
+    let answers = [main, backup].map(|it| serve(TcpListener::bind(it).unwrap(), "/xmlrpc.php"));
     await_report(&proxy, OK);
     assert_eq!(report(&proxy, "/metrics").matches("state=\"cooldown\"} 1").count(), 2);
 
     assert_eq!(answers[0].try_iter().count(), 1);
     assert!(proxy.curl("/[1-3]", &[]).starts_with("503"));
-    assert!(visit("/.env[1-30]").starts_with("502"));
+    assert!(visit("/xmlrpc.php?[1-30]").starts_with("502"));
     assert!(report(&proxy, "/readyz").contains(OK));
     let metrics = report(&proxy, "/metrics");
     for series in ["failure\"} 6\n", "deliberate\"} 3\n", "dropped\"} 30\n"] {
         assert!(metrics.contains(series), "{series}: {metrics}");
     }
-
-    // This one may be a crash.
-    assert!(visit("/.well-known/a").starts_with("502"));
-    await_report(&proxy, "requests-failing");
     answers[0].recv_timeout(wait::DEFAULT_TIMEOUT).unwrap();
-    assert!(!report(&proxy, "/readyz").contains("server-failing"));
+    assert!(report(&proxy, "/readyz").contains(OK));
+}
+
+#[test]
+fn a_server_that_drops_the_probe_is_up_but_its_dropped_requests_are_failures() {
+    let directory = tempfile::tempdir().unwrap();
+    let [server] = address::free();
+    let text = format!("to = 'http://{server}'\n");
+    let text = format!("{text}[[site]]\nhost = 'a.test'\nplain = 'serve'\n{text}");
+    let proxy = PlainProxy::start(directory.path(), &text);
+    proxy.curl("/[1-6]", &[]);
+    await_report(&proxy, "upstream-down");
+    serve(TcpListener::bind(server).unwrap(), "GET");
+    wait::eventually("the server is up", || !report(&proxy, "/readyz").contains("server-failing"));
+    proxy.curl("/[1-30]", &[]);
+    await_report(&proxy, "most of its recent requests failed");
+    assert!(report(&proxy, "/metrics").contains("failure\"} 36\n"));
+}
+
+#[test]
+fn a_server_that_drops_what_another_serves_is_named() {
+    let directory = tempfile::tempdir().unwrap();
+    let good = PlainProxy::start(directory.path(), "to = 'respond:200'");
+    let [bad] = address::free();
+    serve(TcpListener::bind(bad).unwrap(), "/crash");
+    let text = format!(
+        "to = 'a'\n[[upstream]]\nname = 'a'\nservers = ['http://{}', 'http://{bad}']\n\
+         max-failures = 0\nhost-header = 'a.test'",
+        good.address
+    );
+    let proxy = PlainProxy::start(directory.path(), &text);
+    proxy.curl("/crash?[1-100]", &[]);
+    await_report(&proxy, &format!("{bad} of a"));
+
+    // A POST is not retried, so its server stays ejected although it passes the probe.
+    let [other] = address::free();
+    let probes = serve(TcpListener::bind(other).unwrap(), "POST");
+    let text = text.replace(&bad.to_string(), &other.to_string());
+    let proxy = PlainProxy::start(
+        directory.path(),
+        &text.replace("failures = 0", "failures = 1\neject = '5m'"),
+    );
+    proxy.curl("/[1-20]", &["-X", "POST"]);
+    probes.recv_timeout(wait::DEFAULT_TIMEOUT).unwrap();
+    assert_eq!(proxy.curl("/[1-20]", &["-X", "POST"]).matches("200 OK").count(), 20);
 }
 
 #[test]

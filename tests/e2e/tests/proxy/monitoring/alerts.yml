@@ -18,6 +18,7 @@ tests:
       - {series: 'hsm_proxy_certificate_lookups_total{result="absent"}', values: 0+9x180}
       - {series: 'hsm_proxy_requests_total{site="a",status="2xx"}', values: 0+100x180}
       - {series: 'hsm_proxy_requests_total{site="a",status="5xx"}', values: 0+1x180}
+      - {series: 'hsm_proxy_requests_total{site="b",status="2xx"}', values: 0+60x180}
       - {series: 'hsm_proxy_requests_total{site="b",status="5xx"}', values: 0+90x180}
       - {series: 'hsm_proxy_server_errors_total{site="b",cause="failure"}', values: 0x180}
       - {series: 'hsm_proxy_server_errors_total{site="b",cause="deliberate"}', values: 0+45x180}
@@ -93,6 +94,8 @@ tests:
       - {series: 'hsm_proxy_requests_total{site="a",status="2xx"}', values: 0+100x180}
       - {series: 'hsm_proxy_requests_total{site="a",status="5xx"}', values: 0+9x180}
       - {series: 'hsm_proxy_server_errors_total{site="a",cause="failure"}', values: 0+9x180}
+      - {series: 'hsm_proxy_requests_total{site="c",status="2xx"}', values: 0+90x60 5400x120}
+      - {series: 'hsm_proxy_server_errors_total{site="c",cause="dropped"}', values: 0x60 0+90x120}
       - {series: 'hsm_proxy_findings{kind="server-failing"}', values: 1x180}
       - {series: 'hsm_proxy_passthrough_connections_total{result="ok"}', values: 0+9x180}
       - {series: 'hsm_proxy_passthrough_connections_total{result="unreachable"}', values: 0+1x180}
@@ -150,4 +153,4 @@ tests:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 3h
         # The number of rules.
-        exp_samples: [{value: 56}]
+        exp_samples: [{value: 57}]
