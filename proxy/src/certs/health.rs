@@ -1,6 +1,7 @@
 //! Certificate health, as reported by the log, `/readyz`, the metrics, the status page and
 //! `hsm-proxy check`.
 
+mod advice;
 mod defects;
 mod dependency;
 mod known_keys;
@@ -18,7 +19,8 @@ use crate::config::{HostPattern, SiteSettings};
 use crate::file_loader::{Effect, FileProblem};
 use crate::finding::{Finding, Kind};
 
-pub(crate) use defects::{Defects, is_issued_by, weak_signature};
+pub(crate) use advice::{advice, has_ml_dsa_key};
+pub(crate) use defects::{Defects, is_issued_by};
 pub(super) use defects::{is_public, linked, missing_issuer};
 pub(crate) use dependency::Dependency;
 pub(crate) use known_keys::{KeyState, KnownKeys};

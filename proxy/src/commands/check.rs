@@ -24,7 +24,9 @@ use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 
 use crate::certs::chain::{Chain, parse};
-use crate::certs::health::{KeyState, KnownKeys, key_type_problem, uncovered_site_hosts};
+use crate::certs::health::{
+    KeyState, KnownKeys, has_ml_dsa_key, key_type_problem, uncovered_site_hosts,
+};
 use crate::certs::ocsp;
 use crate::config::{Config, HostPattern, SiteSettings, UpstreamSettings};
 use crate::file_loader::FileLoader;
@@ -342,8 +344,7 @@ fn ml_dsa_warning(
 ) -> Option<&'static str> {
     let files = config.certificate_files(site);
     let (_, others) = files.split_first().filter(|(first, _)| *first == path)?;
-    let is_ml_dsa =
-        |chain: &Chain| parse(chain.leaf()).is_ok_and(|leaf| certificate::has_ml_dsa_key(&leaf));
+    let is_ml_dsa = |chain: &Chain| parse(chain.leaf()).is_ok_and(|leaf| has_ml_dsa_key(&leaf));
     let mut kinds = vec![is_ml_dsa(chain)];
     for other in others {
         kinds.push(is_ml_dsa(&Chain::load(other).ok()?));

@@ -4,7 +4,7 @@
 
 use serde::Deserialize;
 
-use super::{Entry, Outcome, Rule, start};
+use super::{CONFIGURATION, Entry, Outcome, Rule, start};
 use crate::commands::admin_client;
 use crate::config::Config;
 use crate::finding::{Kind, Severity};
@@ -51,14 +51,24 @@ fn add(finding: StatusFinding, outcome: &mut Outcome) {
     let kind =
         Kind::ALL.into_iter().find(|it| it.label() == kind).map_or(Rule::Advice, Rule::Proxy);
     // The check has asked the engines itself.
+    let mut listed = outcome.sections.iter().flat_map(|it| &it.entries);
     if kind == Kind::EngineWarning.into()
-        || outcome.entries().any(|it| it.subject == subject && it.message.contains(&cause))
+        || listed.any(|it| it.subject == subject && it.message.contains(&cause))
     {
         return;
     }
-    let message = format!("the running proxy reports: {subject}: {cause}; {remedy}");
+    let own = outcome.warnings.iter().position(|it| {
+        !it.is_running
+            && (it.subject == subject || it.subject == CONFIGURATION)
+            && it.message.contains(&cause)
+    });
+    let message = match own {
+        Some(index) => outcome.warnings.remove(index).message,
+        None => format!("the running proxy reports: {subject}: {cause}; {remedy}"),
+    };
     let message = message.replace(keycore_files::is_unprintable, " ");
-    let entry = Entry { severity, is_running: true, ..Entry::warning(kind, &subject, message) };
+    let entry =
+        Entry { severity, is_running: own.is_none(), ..Entry::warning(kind, &subject, message) };
     // A site whose clients fail must not be listed as "ok".
     match outcome.sections.iter_mut().find(|it| it.subject == subject) {
         Some(section) if severity == Severity::Critical => section.entries.push(entry),
