@@ -104,6 +104,28 @@ impl DirectoryCache {
         let outcome = Directory::fetch(https, url).await.map(Arc::new).map_err(Arc::new);
         last.insert(CacheEntry { fetched_at: Instant::now(), outcome }).outcome()
     }
+
+    /// Whether the CA is down. All sites share one request per `interval`.
+    pub(super) async fn is_unavailable(
+        &self,
+        https: &HttpsClient,
+        url: &AcmeUrl,
+        interval: Duration,
+    ) -> bool {
+        let mut last = self.last.lock().await;
+        last.take_if(|it| {
+            it.fetched_at.elapsed() >= interval
+                && (it.outcome.is_ok() || !it.is_fresh(Instant::now()))
+        });
+        if last.is_none() {
+            let outcome = Directory::fetch(https, url).await.map(Arc::new).map_err(Arc::new);
+            *last = Some(CacheEntry { fetched_at: Instant::now(), outcome });
+        }
+        let failure = last.as_ref().and_then(|it| it.outcome.as_ref().err());
+        failure.is_some_and(|it| {
+            it.retry_after().is_some() || it.status().is_none_or(|it| it.is_server_error())
+        })
+    }
 }
 
 impl CacheEntry {

@@ -3,6 +3,7 @@
 mod account;
 mod caa;
 mod files;
+mod outage;
 
 use std::collections::HashSet;
 use std::path::Path;

@@ -57,6 +57,8 @@ impl AcmeClient {
         let mut schedule = Schedule::new();
         // The state after the last attempt, in case the progress file can't be written or read.
         let mut cached = Progress::default();
+        let mut outage = None;
+        let mut has_recovered = false;
         loop {
             let triggers = self.triggers(&site, files).await;
             if follows_wildcard(&site, files).await {
@@ -66,6 +68,13 @@ impl AcmeClient {
             }
             let mut progress = self.progress(&site).await;
             progress.merge(&cached);
+            // Another proxy may have been told to wait since.
+            if std::mem::take(&mut has_recovered)
+                && outage.take().is_some()
+                && progress.not_before == cached.not_before
+            {
+                progress.not_before = 0;
+            }
             take_request(files, &mut progress).await;
             let NextOrder { is_due, wait } =
                 self.next_order(&site, &mut progress, &mut schedule).await;
@@ -83,30 +92,44 @@ impl AcmeClient {
             }
             if !wait.is_zero() {
                 let changed = self.changed(&site, files, &triggers);
-                let _ = timeout(wait.min(MAX_SLEEP), changed).await;
+                let failure = outage.as_ref().filter(|_| is_due && progress.failures > 0);
+                has_recovered = tokio::select! {
+                    _ = timeout(wait.min(MAX_SLEEP), changed) => false,
+                    () = Box::pin(self.outage_ended(&site, failure)) => true,
+                };
                 continue;
             }
-            let Ok(_permit) = self.order_permits.acquire().await else { return };
-            self.attempt(&site, &mut progress, &mut schedule).await;
+            let Ok(permit) = self.order_permits.acquire().await else { return };
+            let failure = self.attempt(&site, &mut progress, &mut schedule).await;
+            drop(permit);
+            outage = match failure {
+                Some(failure) => self.is_outage(&site, &failure).await.then_some(failure),
+                None => None,
+            };
             cached = progress;
         }
     }
 
-    /// Orders a certificate, unless another proxy is doing so or just did.
+    /// Orders a certificate, unless another proxy is doing so or just did. Returns the failure
+    /// that has started a backoff, if any.
     pub(in crate::acme) async fn attempt(
         &self,
         site: &AcmeSite,
         progress: &mut Progress,
         schedule: &mut Schedule,
-    ) {
-        let Storage::Files(files) = &site.storage else { return };
+    ) -> Option<AcmeError> {
+        let Storage::Files(files) = &site.storage else { return None };
         let _lock = match with_files(files, SiteFiles::lock).await {
             Ok(Some(lock)) => lock,
             Ok(None) => {
                 tracing::debug!(site = &*site.name, "another process is ordering the certificate");
-                return sleep(RECHECK_INTERVAL).await;
+                sleep(RECHECK_INTERVAL).await;
+                return None;
             }
-            Err(failure) => return self.fail_unprepared(site, progress, failure).await,
+            Err(failure) => {
+                self.fail_unprepared(site, progress, failure).await;
+                return None;
+            }
         };
         // Another proxy may have renewed it before the lock was free.
         let stored = self.progress(site).await;
@@ -114,17 +137,20 @@ impl AcmeClient {
             *progress = stored;
         }
         if !self.next_order(site, progress, schedule).await.is_due {
-            return;
+            return None;
         }
         // A certificate that can't be stored would still count against the CA's rate limits.
         let has_space = with_files(files, SiteFiles::check_space).await;
         if let Err(failure) = has_space.and(self.https.tls().await) {
-            return self.fail_unprepared(site, progress, failure).await;
+            self.fail_unprepared(site, progress, failure).await;
+            return None;
         }
-        if self.order_with_timeout(site, progress).await.is_ok() {
+        let failure = self.order_with_timeout(site, progress).await.err();
+        if failure.is_none() {
             (schedule.fraction, schedule.window) = (random_fraction(), None);
             schedule.has_applied_settings = true;
         }
+        failure
     }
 
     async fn fail_unprepared(&self, site: &AcmeSite, progress: &mut Progress, failure: AcmeError) {

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 
 use hsm_e2e::front::replace;
-use hsm_e2e::{Stack, address, wait};
+use hsm_e2e::{Authority, AuthorityTools, Stack, address, wait};
 use serde_json::{Value, json};
 
 use super::{HOST, ProxyProcess};
@@ -101,4 +101,55 @@ fn unmet_preconditions_are_reported_and_do_not_block_their_repair() {
     replace(&path("proxy.toml"), text.replace(&hook, &key));
     proxy.command(&["reload"]);
     await_causes(&["no key labelled lost"]);
+}
+
+#[test]
+fn a_finding_of_both_check_and_the_proxy_is_listed_once() {
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let mut proxy = ProxyProcess::new(directory.path());
+    proxy.configure(&stack, "files:/nonexistent/www", &dead_authority(&proxy));
+    proxy.start();
+    wait::eventually("the root is listed only under its sites", || {
+        let mut all = findings(&proxy, &[]);
+        all.retain(|it| it.to_string().contains("/nonexistent/www"));
+        !all.is_empty() && all.iter().all(|it| it["heading"].is_string())
+    });
+}
+
+#[test]
+#[ignore = "needs pebble"]
+fn the_end_of_an_outage_ends_the_backoff() {
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let hook = directory.path().join("hook");
+    let mut proxy = ProxyProcess::new(directory.path());
+    let options = hsm_e2e::AuthorityOptions { bad_nonces: 0, ..proxy.options() };
+    let mut authority = Authority::prepare(AuthorityTools::find(), directory.path(), options);
+    let acme = authority.settings().replace("retry = \"1s\"", "retry = '1h'");
+    proxy.configure(
+        &stack,
+        "respond:200",
+        &format!("{acme}challenge = 'dns-01'\ndns-program = {hook:?}"),
+    );
+    proxy.start();
+    let await_attempt = |number: u32| {
+        let field = format!("failures={number}");
+        wait::eventually(&field, || proxy.log().contains(&field));
+    };
+    await_attempt(1);
+    authority.start();
+    await_attempt(2);
+    wait::eventually("the proxy has tested the program, and waits", || {
+        let page = proxy.metrics();
+        let time = |name| {
+            let line = page
+                .lines()
+                .find(|it| it.starts_with(&format!("hsm_proxy_acme_{name}_attempt_timestamp")));
+            line.unwrap().rsplit_once(' ').unwrap().1.parse::<f64>().unwrap()
+        };
+        time("next") > time("last") + 600.0
+    });
+    symlink("/bin/false", hook).unwrap();
+    await_attempt(3);
 }
