@@ -1,8 +1,8 @@
-//! Extracts what the operator must know from the proxy's check report and log.
+//! Extracts what the operator must know from the proxy's JSON reports.
 
 use hsm_certs::DnsName;
-use keycore_service::proxy_output::{ORDER_FAILED, ORDER_SUCCEEDED};
 use serde::Deserialize;
+use serde_json::Value;
 
 /// The output of `hsm-proxy check --json`.
 #[derive(Deserialize)]
@@ -32,15 +32,21 @@ pub(super) fn warnings(report: &str) -> serde_json::Result<Vec<String>> {
     Ok(unexpected.map(line).collect())
 }
 
-/// Returns the reason why the latest ACME order for one of `hosts` failed, if it did.
-pub(super) fn order_failure<'a>(log: &'a str, hosts: &[DnsName]) -> Option<&'a str> {
-    let fields: Vec<_> = hosts.iter().map(|host| format!(" site=\"{host}\"")).collect();
-    let latest = log.lines().rfind(|line| {
-        (line.contains(ORDER_SUCCEEDED) || line.contains(ORDER_FAILED))
-            && fields.iter().any(|field| line.contains(field))
-    })?;
-    let (_, rest) = latest.split_once(ORDER_FAILED)?.1.split_once(" error=")?;
-    Some(rest.rsplit_once(" failures=").map_or(rest, |(reason, _)| reason))
+/// Returns why the last order for one of `hosts` failed, from `hsm-proxy certificates --json`.
+pub(super) fn order_failure<'a>(listing: &'a Value, hosts: &[DnsName]) -> Option<&'a str> {
+    let rows = listing["certificates"].as_array()?.iter();
+    rows.filter(|row| hosts.iter().any(|host| row["site"] == host.as_str()))
+        .find_map(|row| row["renewal"]["reason"].as_str())
+}
+
+/// Whether a CAA record excludes the account from one of `hosts`.
+/// `report` is the output of `hsm-proxy check --json`.
+pub(super) fn is_excluded_by_caa(report: &Value, hosts: &[DnsName]) -> bool {
+    report["findings"].as_array().into_iter().flatten().any(|it| {
+        it["error"] == true
+            && it["kind"] == "renewal-failing"
+            && hosts.iter().any(|host| it["subject"] == format!("CAA: {host}"))
+    })
 }
 
 #[cfg(test)]
@@ -61,17 +67,21 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_order_of_the_site_counts() {
-        let hosts = ["a.example".parse().unwrap()];
-        let failure = |site, reason| {
-            format!(
-                "ERROR no new certificate site=\"{site}\" error={reason} failures=1 retry_in=5\n"
-            )
-        };
-        let mut log = failure("a.example", "old") + &failure("a.example", "no A record");
-        log += &(failure("b.a.example", "other") + &"INFO reloaded\n".repeat(50));
-        assert_eq!(order_failure(&log, &hosts), Some("no A record"));
-        log += "INFO obtained a new certificate site=\"a.example\"\n";
-        assert_eq!(order_failure(&log, &hosts), None);
+    fn only_the_failures_of_the_site_count() {
+        let report = serde_json::json!({
+            "certificates": [
+                {"site": "b.example", "renewal": {"state": "due"}},
+                {"site": "a.example", "renewal": {"state": "failing", "reason": "refused"}},
+            ],
+            "findings": [
+                {"subject": "CAA: b.example", "kind": "renewal-failing", "error": false},
+                {"subject": "CAA: a.example", "kind": "renewal-failing", "error": true},
+            ],
+        });
+        for (host, reason) in [("a.example", Some("refused")), ("b.example", None)] {
+            let hosts = [host.parse().unwrap()];
+            assert_eq!(order_failure(&report, &hosts), reason);
+            assert_eq!(is_excluded_by_caa(&report, &hosts), reason.is_some());
+        }
     }
 }

@@ -165,11 +165,18 @@ impl<'a> Proxy<'a> {
         if error.exit_code() != CliError::TEMPORARY || !matches!(source, Source::Acme(_)) {
             return None;
         }
-        let log = service.recent_log()?;
-        let reason = diagnostics::order_failure(&log, hosts)?;
+        // These commands also print their report if they exit with 1.
+        let ask = |arguments: &[&str]| {
+            let mut proxy = command(&service.program);
+            proxy.args(arguments).args(["--json", "--as", service.account.name, "--config"]);
+            let output = proxy.arg(&service.configuration).output().ok()?;
+            serde_json::from_slice::<serde_json::Value>(&output.stdout).ok()
+        };
+        let listing = ask(&["certificates"])?;
+        let reason = diagnostics::order_failure(&listing, hosts)?;
         let problem = format!("the ACME order for {} failed: {reason}", hosts[0]);
-        // The reason ends with the type of the CA's problem document.
-        if reason.ends_with("(caa)") {
+        let checked = ask(&["check"]);
+        if checked.is_some_and(|it| diagnostics::is_excluded_by_caa(&it, hosts)) {
             report_account(service, report);
             let advice = "publish the CAA record above, and run hsm-proxy renew --all";
             return Some(CliError::setup(CliError::TEMPORARY, problem, advice));

@@ -244,7 +244,7 @@ impl<'a> Service<'a> {
     }
 
     /// Returns the end of the service's log.
-    pub(super) fn recent_log(&self) -> Option<String> {
+    fn recent_log(&self) -> Option<String> {
         if has_systemd() {
             query("journalctl", &["--unit", &self.name, "--output=cat", "--lines=1000"])
         } else {

@@ -46,7 +46,8 @@ join_or_initialize() {
             echo "$answer"
             return
         fi
-        contains "$answer" "does not exist yet" || wait_for "the shared store: $answer"
+        status=$(store status --json) || exit 75
+        contains "$status" '"no_cluster":true' || wait_for "the shared store: $answer"
     fi
     case $BEGIN in
     secret) hsm cluster init ;;

@@ -38,6 +38,7 @@ struct StoreStatus {
     last_contact_secs: Option<u64>,
     in_contact: bool,
     diverged: bool,
+    has_no_cluster: bool,
     /// Time until signing stops without further contact. `None` unless the store is shared.
     signs_for_secs: Option<u64>,
     /// The shared store, as the connected link describes it.
@@ -76,6 +77,7 @@ impl StoreStatus {
             in_contact: replicas.iter().any(|replica| replica.in_contact)
                 && last_contact_secs.is_some_and(|secs| secs <= IN_CONTACT_SECS),
             diverged: replicas.iter().any(|replica| replica.diverged),
+            has_no_cluster: !replicas.is_empty() && replicas.iter().all(|it| it.has_no_cluster),
             signs_for_secs: cluster.map(|cluster| match last_contact_secs {
                 Some(secs) if !all_stale => cluster.stale_for.as_secs().saturating_sub(secs),
                 _ => 0,
@@ -124,6 +126,7 @@ impl StoreStatus {
             "warnings": self.warnings,
             "signs_for_secs": self.signs_for_secs,
             "healthy": self.is_healthy(),
+            "no_cluster": self.has_no_cluster,
         })
     }
 

@@ -9,7 +9,7 @@
 //! * [`BindMounts`]: a warning if a container's mounted file is gone from the host
 //! * [`metrics`]: the Prometheus text format
 //! * [`manual`]: man pages, shell completions and `--version`
-//! * [`proxy_output`]: the messages of the proxy that `hsm setup` reads
+//! * [`proxy_output`]: fixed parts of the proxy's messages
 //!
 //! Both the proxy and the engine link this crate, so it must depend neither on an engine crate nor
 //! on an async runtime.

@@ -1,6 +1,6 @@
-//! The parts of `hsm-proxy`'s check report and log that `hsm setup` recognizes.
+//! Fixed parts of `hsm-proxy`'s check report and log.
 //!
-//! Both programs use these constants, so that a change of wording applies to both.
+//! Scripts should use the `--json` output of `check` and `certificates` instead.
 
 /// Begins the line of a warning, or of a site that has warnings, in the check report.
 pub const WARNING: &str = "warning ";
@@ -29,5 +29,5 @@ pub const ORDER_SUCCEEDED: &str = "obtained a new certificate";
 /// The log message of a failed ACME order. Its first fields are `site`, `error` and `failures`.
 pub const ORDER_FAILED: &str = "no new certificate";
 
-/// The log message of a failed TLS handshake.
+/// The log message of a failed TLS handshake. `hsm setup` omits it when it quotes the log.
 pub const HANDSHAKE_FAILED: &str = "handshake failed";

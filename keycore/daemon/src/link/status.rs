@@ -38,6 +38,9 @@ pub(crate) struct ReplicaStatus {
     pub(crate) failure: Option<String>,
     #[serde(default)]
     pub(crate) warnings: Vec<String>,
+    /// Whether the shared store is reachable, and reports that it has no cluster.
+    #[serde(default)]
+    pub(crate) has_no_cluster: bool,
 }
 
 impl StoreLink {
@@ -55,6 +58,9 @@ impl StoreLink {
             is_stale: age.is_none_or(|age| age >= self.0.info.stale_for),
             failure: state.failure(self.0.clock.mono()),
             warnings: state.warnings().collect(),
+            has_no_cluster: matches!(state.shared_head, Some(None))
+                && !state.condition.is_settling
+                && state.reachable(self.0.clock.mono()).is_some(),
         }
     }
 }

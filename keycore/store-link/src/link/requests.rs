@@ -29,7 +29,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 const ACTIVE_TIMEOUT_MS: u64 = 10_000;
 
 /// Part of the refusal if the shared store has no cluster. A refusal carries only text, and
-/// `deploy/chart/scripts/cluster.sh` creates a cluster when `hsm-engine store join` prints this.
+/// earlier releases of the chart create a cluster when `hsm-engine store join` prints this.
 const NO_CLUSTER: &str = "does not exist yet";
 
 /// Whether a commit is new, or is resent after the store has lost it.
@@ -390,16 +390,5 @@ async fn retry<F: Future<Output = Result<WriteOutcome, Unreachable>>>(
             return None;
         }
         sleep(RETRY_DELAY).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_deployment_script_recognizes_a_store_without_a_cluster() {
-        let script = include_str!("../../../../deploy/chart/scripts/cluster.sh");
-        assert!(script.contains(&format!("contains \"$answer\" \"{NO_CLUSTER}\"")));
     }
 }

@@ -489,7 +489,7 @@ fn setup_resumes_after_each_mistake_and_gets_an_acme_certificate() {
     serve(&machine, "pebble-challtestsrv -defaultIPv6 '' -dns01 127.0.0.1:8053", 8053);
     // The ACME server is not running yet.
     write(&machine, ANSWERS, &[site, admin, acme].concat());
-    wait::until("the reason in the proxy's log is shown", TIMEOUT, || {
+    wait::until("the reason is shown", TIMEOUT, || {
         let output = machine.run(&SETUP.replace("100", "2"));
         assert_ne!(output.code, Some(0), "{output:?}");
         let (_, error) = output.stderr.split_once("hsm: the ACME order for www.example.org")?;

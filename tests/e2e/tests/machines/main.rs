@@ -6,6 +6,7 @@
 mod devices;
 mod findings;
 mod fixture;
+mod founding;
 mod hosts;
 mod lifecycle;
 mod logins;
