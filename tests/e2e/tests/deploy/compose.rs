@@ -137,45 +137,43 @@ fn up_serves_a_site_that_survives_restarts() {
     assert_eq!(docker.await_page("localhost"), certificate);
 }
 
-#[test]
-#[ignore = "needs privileged, iproute2, containerd, dockerd, docker-compose"]
-fn a_failing_order_does_not_hide_a_wrong_user() {
-    let docker = Docker::with_images();
-    // Nothing listens on this port of the containers.
-    docker.append(
-        "docker/proxy.toml",
-        "[[site]]\nhost = 'a.test'\ncert = 'acme'\nto = 'respond:200'\n[timeouts]\nsign = '30s'\n\
-         [acme]\nterms-agreed = true\ndirectory = 'https://127.0.0.1:1/dir'\n",
-    );
-    docker.run(UP);
-    wait::eventually("the order fails", || {
+/// Continues with a running project, because starting one is expensive.
+fn a_failing_renewal_does_not_hide_a_wrong_user(docker: &Docker) {
+    let installed = "~/data/volumes/hsm-proxy_site/_data/proxy.toml";
+    docker.append("docker/.env", "HSM_ACME=true\n");
+    docker.run(&format!(
+        "cd ~/data/volumes; state=hsm-proxy_proxy-state/_data/acme
+         install -d -o 990 $state
+         install -o 990 hsm-proxy_site/_data/localhost-2.pem $state/localhost.pem
+         sed -i '/^cert/s/=.*/= \"acme\"/' {installed}"
+    ));
+    wait::eventually("the renewal fails", || {
+        docker.try_run(&READY.replace("ready", "renew localhost"));
         docker.run("docker compose logs proxy").contains("no new certificate")
     });
-    let installed = "~/data/volumes/hsm-proxy_site/_data/proxy.toml";
-    let only_the_right_user_passes = |status: u16| {
-        docker.run(&format!(
-            "sed -i '/^user/s/web/wbe/; s/respond:.../respond:{status}/' proxy.toml"
-        ));
-        let report = rejection(&docker);
-        assert!(report.contains("refused the login"), "{report}");
-        docker.run(&format!("! grep wbe {installed}"));
-        docker.run(&format!("sed -i s/wbe/web/ proxy.toml; {SETUP}"));
-        docker.run(&format!("grep respond:{status} {installed}"));
-        report
-    };
-    assert!(only_the_right_user_passes(201).contains("the last order failed"));
+    docker.run("sed -i '/^user/s/web/wbe/' proxy.toml");
+    let report = rejection(docker);
+    for part in ["days left", "the last order failed", "refused the login"] {
+        assert!(report.contains(part), "{report}");
+    }
 
-    // An error that the installed file has too neither blocks an edit nor hides another error.
+    // An error that the installed file has too neither hides another error nor blocks an edit.
     let site = "[[site]]\nhost = 'b.test'\ncert = '/etc/hsm/site/localhost-1.pem'\n\
                 to = 'respond:200'";
     docker.run(&format!("echo \"{site}\" | tee -a proxy.toml {installed}"));
-    assert!(only_the_right_user_passes(202).contains("is not for b.test"));
+    assert!(rejection(docker).contains("is not for b.test"));
+    docker.run(&format!("! grep wbe {installed}"));
+    docker.run(&format!("sed -i 's/wbe/web/; s/respond:200/respond:201/' proxy.toml; {SETUP}"));
+    docker.run(&format!("grep respond:201 {installed}"));
 }
 
 #[test]
 #[ignore = "needs privileged, iproute2, containerd, dockerd, docker-compose"]
 fn a_backup_moves_the_former_project_to_new_volumes() {
     let docker = Docker::with_images();
+    // Nothing listens on this port of the containers.
+    let acme = "[acme]\nterms-agreed = true\ndirectory = 'https://127.0.0.1:1/dir'\n";
+    docker.append("docker/proxy.toml", &format!("[timeouts]\nsign = '30s'\n{acme}"));
     docker.append("docker/.env", "COMPOSE_PROJECT_NAME=docker\n");
     docker.run(&format!("{UP}; docker compose cp proxy:/etc/hsm/site/ca.pem ."));
     let certificate = docker.await_page("localhost");
@@ -195,6 +193,8 @@ fn a_backup_moves_the_former_project_to_new_volumes() {
     // A renewal needs the passwords and the CA's key.
     docker.run("HSM_SERIAL=2 docker compose run --rm --no-deps setup");
     wait::eventually("the proxy reloads", || docker.await_page("localhost") != certificate);
+
+    a_failing_renewal_does_not_hide_a_wrong_user(&docker);
 }
 
 #[test]

@@ -362,6 +362,8 @@ impl Operator<'_> {
         ];
         self.expect(&all, 0);
         assert_eq!(self.visit("a"), "503");
+        // This uses the 20 seconds for which `requests-failing` lasts.
+        self.trust_stores();
         self.configure(&tables("health-host = 'localhost'")).success();
         let _passthrough = TcpListener::bind("127.0.0.1:3001").unwrap();
         let application = TcpListener::bind("127.0.0.1:3000").unwrap();
@@ -503,7 +505,6 @@ fn every_kind_of_finding_is_reported_everywhere_until_its_repair() {
     operator.ineffective_routes();
     operator.new_sites_with_bad_certificates();
     operator.shortened_chains();
-    operator.trust_stores();
     operator.empty_roots();
     operator.postgresql_streams();
     operator.replacements();
