@@ -9,6 +9,7 @@ mod survey;
 use std::collections::HashMap;
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
+use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -101,7 +102,8 @@ enum Source {
 pub(crate) struct CertificateDirectory {
     source: Source,
     keys: Arc<dyn KeySource>,
-    history: Mutex<History>,
+    /// The history, and the listeners under which it has the names.
+    history: Mutex<(History, Vec<SocketAddr>)>,
     start: Instant,
     hasher: RandomState,
     shards: [Mutex<Shard>; SHARDS],
@@ -256,7 +258,7 @@ impl CertificateDirectory {
         let load = move |directory: &Path| {
             Ok(names.iter().find_map(|name| Chain::load(&directory.join(file_name(name))).ok()))
         };
-        file_io::call(self.path()?, load).ok()?
+        file_io::call(self.path()?, load).ok()?.filter(|chain| chain.covers(host))
     }
 
     /// Returns the certificate stored under exactly this name or wildcard.

@@ -2,15 +2,17 @@
 //! so that a restart does not bring in a refused replacement.
 
 use std::io::{self, Write};
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
-use std::{fmt, fs};
+use std::time::{Duration, SystemTime};
+use std::{fmt, fs, thread};
 
 use rustls::sign::CertifiedKey;
 
 use crate::certs::chain::Chain;
+use crate::config::HostPattern;
 use crate::file_io;
 use crate::throttle::Throttle;
 
@@ -23,6 +25,11 @@ const ACCEPTANCE_PERIOD: Duration = Duration::from_hours(24);
 /// No copy is added below this free space, in bytes, because orders and audit logs need it.
 const MIN_FREE_SPACE: u64 = 32 << 20;
 
+/// The minimum age of a file that is pruned.
+const RETENTION: Duration = Duration::from_hours(30 * 24);
+
+static PRUNING: LazyLock<Throttle> =
+    LazyLock::new(|| Throttle::with_burst(1, Duration::from_hours(24)));
 static ERROR_LOG: LazyLock<Throttle> = LazyLock::new(Throttle::new);
 
 /// The stored history. The default one remembers nothing. All methods block.
@@ -64,7 +71,7 @@ impl History {
         self.call(move |directory| Ok(Chain::load(&directory.join(file)).ok())).ok()?
     }
 
-    /// Records served chains, each under its name.
+    /// Records served chains, each under its name. Also prunes the directory, at most once a day.
     pub(crate) fn record(&self, chains: Vec<(String, Arc<CertifiedKey>)>) {
         let written = self.call(move |directory| {
             chains.iter().try_for_each(|(name, chain)| {
@@ -83,6 +90,13 @@ impl History {
             && ERROR_LOG.admit().is_some()
         {
             tracing::warn!(%error, ?directory, "can't store a certificate for use after a restart");
+        }
+        if let Some(directory) = self.directory.clone()
+            && PRUNING.admit().is_some()
+        {
+            // Reading many files takes longer than `file_io` allows.
+            let thread = thread::Builder::new().name("prune".to_owned());
+            let _is_retried_later = thread.spawn(move || prune(&directory, SystemTime::now()));
         }
     }
 
@@ -161,6 +175,26 @@ impl std::str::FromStr for ChangeId {
 impl fmt::Display for ChangeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
+    }
+}
+
+/// Returns the name of a host's entry, which all sources of certificates share. On other
+/// listeners, the host may have other clients and another CA.
+pub(crate) fn host_entry(host: &HostPattern, listeners: &[SocketAddr]) -> String {
+    format!("{host} on {listeners:?}")
+}
+
+/// Removes old refusals, acceptances and expired chains.
+pub(super) fn prune(directory: &Path, now: SystemTime) {
+    for path in directory.read_dir().into_iter().flatten().flatten().map(|it| it.path()) {
+        let is_obsolete = || match path.extension().and_then(|it| it.to_str()) {
+            Some("crt") => Chain::load(&path).is_ok_and(|it| it.not_after() < now),
+            other => matches!(other, Some("refused" | "accepted")),
+        };
+        let modified = path.metadata().and_then(|it| it.modified());
+        if modified.is_ok_and(|it| it < now - RETENTION) && is_obsolete() {
+            let _is_retried_later = fs::remove_file(path);
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use time::OffsetDateTime;
 use webpki::{ALL_VERIFICATION_ALGS, EndEntityCert, Error, KeyUsage, VerifiedPath};
 use x509_parser::asn1_rs::{Any, FromDer};
 use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::X509Certificate;
+use x509_parser::prelude::{X509Certificate, X509Name};
 
 use crate::certs::chain::{own_roots, parse};
 use crate::certs::health::{is_issued_by, is_public, linked, missing_issuer};
@@ -321,10 +321,18 @@ fn is_other_ca(
             ca.subject().as_raw() == top.issuer().as_raw()
                 || (is_of_old_ca && is_unused && !is_issued_by(ca, ca))
         };
-        let has_lost_all = others.is_empty() && old.iter().skip(1).any(|it| !is_issued_by(it, it));
+        // No verifier can tell whether an absent issuer is a root. But a CA usually numbers its
+        // intermediates, like "Issuing CA 2", and has "Root" in the name of its root.
+        let stem =
+            |name: &X509Name<'_>| name.to_string().replace(|it: char| !it.is_alphabetic(), "");
+        let mut intermediates = old.iter().skip(1).filter(|it| !is_issued_by(it, it));
+        let has_lost_all = others.is_empty()
+            && intermediates.clone().next().is_some()
+            && !stem(top.issuer()).to_lowercase().contains("root");
         // A public CA never issues from its root.
         !is_public(top)
             && !has_lost_all
+            && !intermediates.any(|it| stem(it.subject()) == stem(top.issuer()))
             && !old.iter().any(|issuer| is_issued_by(top, issuer))
             && !others.iter().filter(|it| it.is_ca()).any(is_mistaken)
     })

@@ -20,13 +20,13 @@ pub(crate) struct RequiredRoots {
 impl RequiredRoots {
     pub(crate) fn new(config: &Config) -> Self {
         let required = config.sites.iter().filter_map(|site| {
-            Self::of_site(site).map(|root| (Box::from(site.name()), root.clone()))
+            Self::site_root(site).map(|root| (Box::from(site.name()), root.clone()))
         });
         let (sites, roots): (Vec<Box<str>>, Vec<PathBuf>) = required.unzip();
         Self { sites, roots: roots.into() }
     }
 
-    pub(crate) fn of_site(site: &SiteSettings) -> Option<&PathBuf> {
+    pub(crate) fn site_root(site: &SiteSettings) -> Option<&PathBuf> {
         let Destination::Files(root) = &site.to else { return None };
         site.fallback.as_ref().and_then(Fallback::upstream).is_none().then_some(root)
     }

@@ -12,10 +12,10 @@ use time::OffsetDateTime;
 
 use super::{Generation, SharedResources, SiteDirectory, StartError};
 use crate::certs::chain::{ChainError, names_cover};
-use crate::certs::directory::CertificateDirectory;
+use crate::certs::directory::{CertificateDirectory, file_name};
 use crate::certs::files::{CertificateError, CertificateFiles, LoadedCertificate, pem_files};
 use crate::certs::health::{KeyState, Problem, uncovered_site_hosts};
-use crate::certs::history::History;
+use crate::certs::history::{History, host_entry};
 use crate::certs::interim::{CertificateIndex, InterimCertificate};
 use crate::certs::selection::{Certificates, NeverChosen};
 use crate::certs::served::{
@@ -51,6 +51,71 @@ impl Generation {
             known.and_then(|it| it.get(*name)).is_none_or(|it| it.cert != chain.cert)
         });
         self.history.record(changed.map(|(name, it)| (name.clone(), Arc::clone(it))).collect());
+    }
+
+    /// Returns why a site's change to or from a directory or the cluster is worse for the clients
+    /// of a listed host. `previous` has the `old` settings. Blocks.
+    pub(super) fn source_problem(
+        &self,
+        site: &SiteSettings,
+        old: &SiteSettings,
+        previous: &Self,
+        resources: &SharedResources,
+    ) -> Option<String> {
+        let has_lookup = site.cert.is_looked_up() || old.cert.is_looked_up();
+        if site.cert == old.cert || site.cert.is_acme() || !has_lookup {
+            return None;
+        }
+        let SharedResources { keys, known_keys, .. } = resources;
+        let now = OffsetDateTime::now_utc();
+        site.host.iter().take(MAX_CHECKED_HOSTS).find_map(|host| {
+            let (_, current) = previous.candidates(old, host, resources).into_iter().next()?;
+            if ocsp::is_revoked(old, &current.certificate.certified_key.cert) {
+                // A lookup knows no OCSP responses, and would keep the stored copy.
+                self.history.forget(&host_entry(host, &old.listen));
+                return None;
+            }
+            let mut problem = None;
+            for (path, mut new) in self.candidates(site, host, resources) {
+                let key = new.certificate.key;
+                if key != current.certificate.key
+                    && let Err(error) = known_keys.prove(
+                        &**keys,
+                        Side::Server,
+                        &new.certificate.spki()?,
+                        key,
+                        site.name(),
+                    )
+                {
+                    return Some(error.to_string());
+                }
+                // One acceptable certificate is enough.
+                let objection =
+                    new.compare(&current, Some(&path), &self.history, known_keys, now).err()?;
+                problem = Some(format!("the new certificate for {host}: {}", objection.reason));
+            }
+            problem
+        })
+    }
+
+    /// Returns a site's certificates for one host, each with its file. Blocks.
+    fn candidates(
+        &self,
+        site: &SiteSettings,
+        host: &HostPattern,
+        resources: &SharedResources,
+    ) -> Vec<(PathBuf, Candidate)> {
+        if let Some((_, directory)) = self.directories().find(|it| it.0 == site.name())
+            && let Some(chain) = directory.chain_for(host)
+            && let Ok(loaded) = LoadedCertificate::new(&chain, None, &*resources.keys)
+        {
+            let path = directory.path().unwrap_or(Path::new("cluster")).join(file_name(host));
+            return vec![(path, Candidate::from_lookup(Arc::new(loaded)))];
+        }
+        let all = self.site_certificates.get(site.name()).into_iter().flat_map(|it| &it.served);
+        all.filter(|it| names_cover(&it.certificate.names, &host.to_certified()))
+            .map(|it| (it.path.clone(), Candidate::from_lookup(Arc::clone(&it.certificate))))
+            .collect()
     }
 }
 
@@ -500,25 +565,33 @@ impl<'a> CertificateLoader<'a> {
             let is_complete = uncovered_site_hosts(&new.names, site).is_empty();
             Arc::clone(&interim.iter().find(|it| is_complete && it.hosts == site.host)?.certificate)
         } else {
-            let chain = self.history.last_served(&self.history_name(purpose, path))?;
-            Arc::new(LoadedCertificate::new(&chain, None, &*self.resources.keys).ok()?)
+            self.history_names(purpose, path).iter().find_map(|name| {
+                let chain = self.history.last_served(name)?;
+                LoadedCertificate::new(&chain, None, &*self.resources.keys).ok().map(Arc::new)
+            })?
         };
         let is_other = old.certified_key.cert != new.certified_key.cert;
         (is_other && purpose.check(&old, path).is_ok()).then(|| Candidate::new(&old, purpose.site))
     }
 
     fn record(&mut self, purpose: Purpose<'_>, served: &ServedCertificate) {
-        let name = self.history_name(purpose, &served.path);
-        self.recorded.insert(name, Arc::clone(&served.certificate.certified_key));
+        // The hosts' entries are for a later change of the source. They get the first certificate.
+        let site = purpose.site.filter(|_| self.document.is_none());
+        let hosts = site.into_iter().flat_map(host_entries);
+        for name in self.history_names(purpose, &served.path).into_iter().chain(hosts) {
+            self.recorded
+                .entry(name)
+                .or_insert_with(|| Arc::clone(&served.certificate.certified_key));
+        }
     }
 
-    /// A site's only file keeps its history if its path changes, unless a controller provides it:
-    /// the new one may belong to another tenant.
-    fn history_name(&self, purpose: Purpose<'_>, path: &Path) -> String {
-        if self.document.is_none() && purpose.site.is_some_and(|it| it.cert.files().len() == 1) {
-            return purpose.name.to_owned();
+    /// A site's only file continues the history of its hosts, unless a controller provides it: the
+    /// new one may belong to another tenant.
+    fn history_names(&self, purpose: Purpose<'_>, path: &Path) -> Vec<String> {
+        match purpose.site.filter(|it| self.document.is_none() && it.cert.files().len() == 1) {
+            Some(site) => host_entries(site).collect(),
+            None => vec![format!("{} from {}", purpose.name, path.display())],
         }
-        format!("{} from {}", purpose.name, path.display())
     }
 
     /// Makes a test signature with the key of a replacement certificate. Returns the error if no
@@ -568,7 +641,7 @@ impl<'a> CertificateLoader<'a> {
     ) -> Result<Arc<CertificateDirectory>, StartError> {
         let key = path.map(Path::to_owned);
         if let Some(known) = self.open_directories.get(&key) {
-            known.set_history(&self.history);
+            known.set_history(&self.history, settings);
             return Ok(Arc::clone(known));
         }
         let SharedResources { keys, metrics, .. } = self.resources;
@@ -582,7 +655,7 @@ impl<'a> CertificateLoader<'a> {
                 CertificateDirectory::from_cluster(objects, keys, lookups)
             }
         };
-        directory.set_history(&self.history);
+        directory.set_history(&self.history, settings);
         self.open_directories.insert(key, Arc::clone(&directory));
         Ok(directory)
     }
@@ -614,6 +687,10 @@ impl<'a> CertificateLoader<'a> {
             self.loader.fail(effect, &ChainError::Unreadable { path: path.to_owned(), source });
         }
     }
+}
+
+fn host_entries(site: &SiteSettings) -> impl Iterator<Item = String> {
+    site.host.iter().map(|host| host_entry(host, &site.listen))
 }
 
 fn start_error(settings: &SiteSettings, error: CertificateError) -> StartError {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access};
 
-use super::{Generation, StartError};
+use super::{Generation, SharedResources, StartError};
 use crate::certs::served::SiteCertificates;
 use crate::config::{
     ClientAuth, Config, Destination, Fallback, RouteRule, SiteSettings, UpstreamName,
@@ -67,8 +67,14 @@ type Upstreams<'a> = HashMap<&'a UpstreamName, &'a UpstreamSettings>;
 
 impl Generation {
     /// Checks the files that `config`, from which this generation was built, adds to `running`.
-    /// Blocks.
-    pub(crate) fn check_new_files(&self, config: &Config, running: &Config) -> Option<Rejection> {
+    /// `previous` was built from `running`. Blocks.
+    pub(crate) fn check_new_files(
+        &self,
+        config: &Config,
+        running: &Config,
+        previous: &Self,
+        resources: &SharedResources,
+    ) -> Option<Rejection> {
         let mut checked = HashSet::new();
         let mut first_problem = |new: NamedFiles, old: &NamedFiles| {
             let added = new.all.into_iter().filter(|file| !old.all.contains(file));
@@ -81,7 +87,8 @@ impl Generation {
             let mut unchecked = required.filter(|file| checked.insert(file.clone()));
             unchecked.find_map(|(purpose, path)| self.file_problem(config, &purpose, &path))
         };
-        let mut problem = first_problem(NamedFiles::shared(config), &NamedFiles::shared(running));
+        let mut problem = first_problem(NamedFiles::shared(config), &NamedFiles::shared(running))
+            .or_else(|| empty_include(config, running));
         let mut newly_protected = HashMap::new();
         let [upstreams, old_upstreams]: [Upstreams<'_>; 2] =
             [config, running].map(|it| it.upstreams.iter().map(|it| (&it.name, it)).collect());
@@ -92,16 +99,17 @@ impl Generation {
             .flat_map(|it| it.0.host.iter().map(move |host| ((host, it.0.stream.is_some()), it)))
             .collect();
         for site in config.sites_with_routes() {
-            let name = site.0.name();
+            let settings = site.0;
+            let name = settings.name();
             let mut hosts = site.0.host.iter().map(|host| (host, site.0.stream.is_some()));
             let old = by_name.get(name).or_else(|| hosts.find_map(|host| by_host.get(&host)));
             let Some(old) = old else { continue };
-            let mut new = NamedFiles::of_site(&site, &upstreams);
+            let mut new = NamedFiles::from_site(&site, &upstreams);
             // Other sites keep their previous certificates.
             if !old.0.has_tls() || old.0.cert.is_looked_up() {
                 new.add(&Purpose::Certificate(name.into()), site.0.cert.files());
             }
-            let known = NamedFiles::of_site(old, &old_upstreams);
+            let known = NamedFiles::from_site(old, &old_upstreams);
             if (new.has_login && !known.has_login) || (new.has_allow_file && !known.has_allow_file)
             {
                 let is_same_site = name == old.0.name()
@@ -114,8 +122,10 @@ impl Generation {
                 }
                 newly_protected.insert(name, site);
             }
-            problem =
-                problem.or_else(|| Some(format!("site {name}: {}", first_problem(new, &known)?)));
+            problem = problem.or_else(|| {
+                let source = || self.source_problem(settings, old.0, previous, resources);
+                Some(format!("site {name}: {}", first_problem(new, &known).or_else(source)?))
+            });
         }
         let mut reason = problem? + "; the previous configuration stays in use";
         let partial = (!newly_protected.is_empty()).then(|| {
@@ -189,14 +199,14 @@ impl NamedFiles {
         files
     }
 
-    fn of_site((site, rules): &SiteWithRoutes<'_>, upstreams: &Upstreams<'_>) -> Self {
+    fn from_site((site, rules): &SiteWithRoutes<'_>, upstreams: &Upstreams<'_>) -> Self {
         let has_login = site.client_auth == Some(ClientAuth::Require);
         let mut files = Self { has_login, ..Self::default() };
-        let of_clients = if has_login { Purpose::Login } else { Purpose::Other };
-        files.add(&of_clients, site.client_ca.iter().chain(&site.client_crl));
+        let purpose = if has_login { Purpose::Login } else { Purpose::Other };
+        files.add(&purpose, site.client_ca.iter().chain(&site.client_crl));
         files.add(&Purpose::Other, &site.ocsp);
         files.add(&Purpose::Content, site.cert.directory());
-        files.add(&Purpose::Content, RequiredRoots::of_site(site));
+        files.add(&Purpose::Content, RequiredRoots::site_root(site));
         files.add(&Purpose::AcmeCa, &site.acme.ca);
         files.add(&Purpose::EabKey, &site.acme.eab_key_file);
         files.add(&Purpose::DnsProgram, &site.acme.dns_program);
@@ -269,6 +279,21 @@ fn with_sites<'a>(
     let known: HashSet<_> = running.upstreams.iter().map(|it| &it.name).collect();
     config.upstreams.extend(upstreams.iter().filter(|it| !known.contains(&it.name)).cloned());
     config
+}
+
+/// Describes a new `include` pattern that loads nothing, while included files were dropped.
+fn empty_include(config: &Config, running: &Config) -> Option<String> {
+    let main = config.file.as_deref()?;
+    let loaded: HashSet<_> = config.included_files.iter().collect();
+    let dropped = running.included_files.iter().find(|it| !loaded.contains(it))?.display();
+    let added = config.include.iter().filter(|it| !running.include.contains(it));
+    let mut matches = added.filter_map(|it| it.files(main).ok());
+    matches.any(|files| !files.iter().any(|it| loaded.contains(it))).then(|| {
+        format!(
+            "include: a new pattern matches no file with content, and {dropped} would be \
+             dropped: correct or remove the pattern"
+        )
+    })
 }
 
 fn require_content(path: &Path) -> io::Result<()> {

@@ -277,8 +277,8 @@ impl Inner {
         let generation = self.resources.generation(config, Some(&previous), required)?;
         if !matches!(required, Required::Nothing) {
             let running = document.as_ref().and_then(|it| state.current.with_document(it).ok());
-            let rejection =
-                generation.check_new_files(config, running.as_ref().unwrap_or(&state.current));
+            let running = running.as_ref().unwrap_or(&state.current);
+            let rejection = generation.check_new_files(config, running, &previous, &self.resources);
             if let Some(rejection) = rejection {
                 if let Some(partial) = rejection.partial {
                     self.replace(state, partial, None, Required::Nothing)?;

@@ -84,6 +84,12 @@ impl ConfigError {
         &self.message
     }
 
+    /// Returns the file that has the error.
+    #[doc(hidden)]
+    pub fn file(&self) -> Option<&PathBuf> {
+        self.file.as_ref()
+    }
+
     /// Returns the 1-based line number, if known.
     pub fn line(&self) -> Option<usize> {
         self.position.map(|(line, _)| line)

@@ -8,17 +8,18 @@ use time::OffsetDateTime;
 use super::{CertificateDirectory, LookupError, LookupResult, file_name};
 use crate::certs::files::LoadedCertificate;
 use crate::certs::health::{KeyState, KnownKeys};
-use crate::certs::history::History;
+use crate::certs::history::{History, host_entry};
 use crate::certs::served::Candidate;
-use crate::config::HostPattern;
+use crate::config::{HostPattern, SiteSettings};
 use crate::signing::Side;
 use crate::signing::keys::KeySource;
 
 type Previous = Option<Arc<LoadedCertificate>>;
 
 impl CertificateDirectory {
-    pub(crate) fn set_history(&self, history: &History) {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner).clone_from(history);
+    pub(crate) fn set_history(&self, history: &History, site: &SiteSettings) {
+        *self.history.lock().unwrap_or_else(PoisonError::into_inner) =
+            (history.clone(), site.listen.clone());
     }
 
     /// Fails if the certificate that was `found` is worse for clients than the previous one. Also
@@ -29,7 +30,8 @@ impl CertificateDirectory {
         found: LookupResult<Arc<LoadedCertificate>>,
         previous: Previous,
     ) -> (LookupResult<Arc<LoadedCertificate>>, Previous) {
-        let history = self.history.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let (history, listeners) =
+            self.history.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let new = match found {
             Ok(new)
                 if new.as_ref().map(Arc::as_ptr) != previous.as_ref().map(Arc::as_ptr)
@@ -46,10 +48,11 @@ impl CertificateDirectory {
             history,
             previous: previous.clone(),
         };
+        let name = host_entry(host, &listeners);
         let permit = Arc::clone(&self.read_permits).acquire_owned().await;
         let decided = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            (replacement.apply(new), replacement.previous)
+            (replacement.apply(new, name), replacement.previous)
         });
         decided.await.unwrap_or_else(|error| {
             (Err(LookupError::Unusable(error.to_string().into())), previous)
@@ -70,9 +73,9 @@ impl Replacement {
     fn apply(
         &mut self,
         new: Option<Arc<LoadedCertificate>>,
+        name: String,
     ) -> LookupResult<Arc<LoadedCertificate>> {
         let origin = self.file.as_deref().unwrap_or(Path::new("the cluster"));
-        let name = format!("{} in {}", self.host, origin.display());
         let Some(new) = new else {
             self.history.forget(&name);
             return Ok(None);

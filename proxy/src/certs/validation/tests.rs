@@ -20,7 +20,7 @@ use crate::certs::chain::Chain;
 use crate::certs::directory::tests::AllKeys;
 use crate::certs::files::LoadedCertificate;
 use crate::certs::health::KnownKeys;
-use crate::certs::history::{History, revocation_marker};
+use crate::certs::history::{History, prune, revocation_marker};
 use crate::certs::served::Candidate;
 use crate::signing::Side;
 use Edit::{
@@ -160,6 +160,9 @@ fn compare_with_openssl(openssl: &Path, algorithm: &'static SignatureAlgorithm, 
     let cas = ["root", "first", "second", "third"].map(|name| Ca::new(name, algorithm));
     let [older, sibling] = ["older", "sibling"].map(|name| Ca::new(name, algorithm));
     let root = &cas[0];
+    let successors = ["first 2", "second 2", "third"].map(|name| Ca::new(name, algorithm));
+    let unknown = ["upper", "middle", "lower"].map(|name| Ca::new(name, algorithm));
+    let hierarchies = [&cas[1..], &successors, &unknown];
     let cross_signs = [Missing, Expired, Plain].map(|edit| older.certify(root, edit));
     let extras = [
         &cross_signs[1..],
@@ -172,17 +175,21 @@ fn compare_with_openssl(openssl: &Path, algorithm: &'static SignatureAlgorithm, 
     ]
     .concat();
     let strategy = (
-        prop::collection::vec(prop_oneof![Just(Plain), select(EDITS)], 0..=3),
+        prop::collection::vec(
+            prop_oneof![5 => Just(Plain), 1 => Just(Missing), 4 => select(EDITS)],
+            0..=3,
+        ),
         prop::collection::vec(0..extras.len(), 0..=2),
         select(vec![Root::Nowhere, Root::InOldChain, Root::BesideFile]),
         0..cross_signs.len(),
         0..6_usize,
+        0..hierarchies.len(),
     );
     let mut runner = TestRunner::deterministic();
     let mut counts = [0, 0];
     for _ in 0..cases {
         let case = strategy.new_tree(&mut runner).unwrap().current();
-        let (edits, appended, place, cross_sign, rotation) = case.clone();
+        let (edits, appended, place, cross_sign, rotation, hierarchy) = case.clone();
         // Without the root, its signature can't be verified, and its valid cross-signature looks
         // like a required intermediate.
         if place == Root::Nowhere && (edits.first() == Some(&BadSignature) || cross_sign == 2) {
@@ -198,19 +205,31 @@ fn compare_with_openssl(openssl: &Path, algorithm: &'static SignatureAlgorithm, 
             Root::InOldChain => old += &root.root(),
             Root::BesideFile => fs::write(home.join("ca.pem"), root.root()).unwrap(),
         }
+        let cas: Vec<_> = [root].into_iter().chain(hierarchies[hierarchy]).collect();
         let issuers =
-            cas.windows(2).zip(&edits).map(|(pair, edit)| pair[0].certify(&pair[1], *edit));
+            cas.windows(2).zip(&edits).map(|(pair, edit)| pair[0].certify(pair[1], *edit));
         let mut others: Vec<_> =
             issuers.rev().chain(appended.iter().map(|it| extras[*it].clone())).collect();
         let rotation = rotation.min(others.len());
         others.rotate_left(rotation);
         let new = cas[edits.len()].leaf(90) + &others.concat();
-        fs::write(home.join("root.crt"), root.root()).unwrap();
+        let refusal = objection(&new, &old, home, Duration::ZERO);
+        // An absent issuer with an unknown name may be another root. If the proxy assumes so, the
+        // chain must be valid up to it, apart from the signature that needs its key. A leaf
+        // alone gets no such allowance.
+        let absent = edits
+            .iter()
+            .rposition(|it| *it == Missing)
+            .filter(|_| hierarchy == 2 && !others.concat().is_empty() && refusal.is_none());
+        if absent.is_some_and(|index| edits.get(index + 1) == Some(&BadSignature)) {
+            continue;
+        }
+        let trusted = absent.map_or(root, |index| cas[index + 1]);
+        fs::write(home.join("root.crt"), trusted.root()).unwrap();
         fs::write(home.join("new.crt"), &new).unwrap();
         let arguments = "verify -purpose sslserver -trusted root.crt -untrusted new.crt new.crt";
         let oracle =
             Command::new(openssl).args(arguments.split(' ')).current_dir(home).output().unwrap();
-        let refusal = objection(&new, &old, home, Duration::ZERO);
         assert_eq!(refusal.is_none(), oracle.status.success(), "{case:?}: {refusal:?}, {oracle:?}");
         counts[usize::from(refusal.is_some())] += 1;
     }
@@ -246,11 +265,11 @@ fn replacements_from_another_private_ca_need_only_a_valid_chain() {
     let below = |edit| new_issuer.leaf(90) + &new_root.certify(&new_issuer, edit);
     for appended in [String::new(), root.root(), new_root.root()] {
         let judge = |new: String| objection(&(new + &appended), &old, home.path(), Duration::ZERO);
-        // Alone, it can't be told from the leaf of a new intermediate.
-        assert_eq!(judge(new_root.leaf(90)).is_some(), appended.is_empty());
+        assert_eq!(judge(new_root.leaf(90)), None);
         assert_eq!(judge(below(Plain)), None);
         assert!(judge(below(Excluded("a.test"))).unwrap().contains("name constraints"));
     }
+    assert!(objection(&new_issuer.leaf(90), &old, home.path(), Duration::ZERO).is_some());
     // These need no predecessor to be noticed.
     for edit in [Excluded("a.test"), ClientsOnly, NotCa, NoCertSign] {
         let defects = parse(&below(edit), home.path()).defects;
@@ -269,4 +288,19 @@ fn replacements_are_not_held_back_by_an_expiring_or_revoked_predecessor() {
     assert_eq!(objection(&new, &old, home, Duration::days(30) - Duration::minutes(30)), None);
     fs::write(home.join(revocation_marker(parse(&old, home).leaf())), "").unwrap();
     assert_eq!(objection(&new, &old, home, Duration::ZERO), None);
+}
+
+#[test]
+fn pruning_keeps_valid_chains_and_recent_changes() {
+    let home = tempfile::tempdir().unwrap();
+    let [root, ..] = authorities();
+    let files =
+        ["a.crt", "b.crt", "c.refused", "d.accepted", "other"].map(|it| home.path().join(it));
+    for (file, days) in files.iter().zip([90, 10, 90, 90, 10]) {
+        fs::write(file, root.leaf(days)).unwrap();
+    }
+    for (days, expected) in [(1, [true; 5]), (31, [true, false, false, false, true])] {
+        prune(home.path(), (OffsetDateTime::now_utc() + Duration::days(days)).into());
+        assert_eq!(files.each_ref().map(|it| it.exists()), expected);
+    }
 }

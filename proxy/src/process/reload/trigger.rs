@@ -256,7 +256,13 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
     }
     let loaded = match &mut watched.loader {
         Some(load) => load().map_err(|error| error.to_string()),
-        None => Config::load(&watched.sources.main).map_err(|error| error.to_string()),
+        None => Config::load(&watched.sources.main).map_err(|error| {
+            // The repair of a new `accept-forwarded-file` must cause a reload too.
+            let known = [watched.configuration.paths(), watched.referenced.paths()];
+            let file = error.file().filter(|it| known.iter().all(|paths| !paths.contains(it)));
+            watched.referenced.add(Vec::from_iter(file.cloned()));
+            error.to_string()
+        }),
     };
     let force = if watched.uses_signals() { "send SIGHUP" } else { "run `hsm-proxy reload`" };
     if !is_requested {
@@ -385,7 +391,7 @@ fn site_errors(reloader: &Reloader) -> Option<String> {
     });
     let Some((name, error)) = errors.next() else {
         // A route's root may be absent on purpose, like that of certbot's challenges.
-        let mut roots = config.sites.iter().filter_map(files::RequiredRoots::of_site);
+        let mut roots = config.sites.iter().filter_map(files::RequiredRoots::site_root);
         let root = roots.find_map(|it| generation.files.unusable(it));
         let log = || config.access_logs().into_iter().find_map(access_log::write_problem);
         return Some(format!("reloaded, but {}", root.map(str::to_owned).or_else(log)?));

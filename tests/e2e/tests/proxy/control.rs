@@ -242,6 +242,21 @@ fn a_missing_listener_for_http_challenges_rejects_nothing() {
 }
 
 #[test]
+fn a_first_login_applies_with_a_controller_although_another_file_is_unusable() {
+    let proxy = Proxy::serving();
+    fs::write(proxy.path("users"), crate::testbed::USERS).unwrap();
+    for (login, status) in [("", 200), ("basic-auth = 'users'", 401)] {
+        proxy.configure(&format!("[log]\naccess = 'missing/log'\n[site-defaults]\n{login}"));
+        let reload = run(&mut proxy.command(&["reload"]));
+        assert!(reload.code == Some(1) && reload.stderr.contains("missing/log"), "{reload:?}");
+        assert_eq!(reload.stderr.contains("stays in use"), login.is_empty(), "{reload:?}");
+        assert_eq!(proxy.get("/web").0, status);
+    }
+    proxy.publish(&route("/new", "web"), &[]);
+    assert_eq!(proxy.get("/new").0, 401);
+}
+
+#[test]
 fn addresses_change_without_a_reload() {
     let proxy = Proxy::serving();
     let set = |services: &[(&str, &[SocketAddr])]| {

@@ -185,6 +185,10 @@ fn sites_of_the_cluster_follow_the_settings_and_are_monitored_by_all_proxies() {
     site(&format!("add --acme www.{HOST}"));
     let failed = first.command(&["renew", &format!("www.{HOST}")]);
     assert!(failed.code == Some(1) && failed.stderr.contains("could not validate"), "{failed:?}");
+    let failed = first.command(&["renew", "--dry-run", &format!("www.{HOST}")]);
+    assert!(failed.code == Some(1) && failed.stderr.contains("could not validate"), "{failed:?}");
+    assert!(second.command(&["renew", "--dry-run", HOST]).success().contains("dry run succeeded"));
+    assert_eq!(second.await_new(&root, ""), served);
     second.command(&["renew", HOST]).success();
     first.await_new(&root, &served);
     for proxy in [&first, &second] {

@@ -7,6 +7,7 @@ use hsm_e2e::{Stack, run, wait};
 
 use super::changes::authorities;
 use super::{HOST, ProxyProcess, TIMEOUT};
+use crate::ocsp::issue_from_new_root;
 
 impl ProxyProcess {
     /// Restarts the proxy with an empty log.
@@ -108,4 +109,55 @@ fn replacements_stay_refused_after_a_restart_until_they_are_accepted() {
             (run(&mut proxy.curl(HOST, &root)).code == Some(60)).then_some(())
         });
     }
+}
+
+#[test]
+#[ignore = "needs pebble"]
+fn replacements_from_another_source_are_refused_until_the_trust_store_has_their_root() {
+    let stack = Stack::start();
+    let home = tempfile::tempdir().unwrap();
+    let mut proxy = ProxyProcess::new(home.path());
+    let [_, (ca, settings)] = authorities(&proxy);
+    let root = ca.root();
+    let store = home.path().join("trust-store.pem");
+    fs::copy(&root, &store).unwrap();
+    proxy.configure(&stack, "respond:200", &settings);
+    proxy.start();
+    let served = proxy.await_new(&root, "");
+
+    let untrusted = issue_from_new_root(&stack, home.path(), &format!("{HOST} --dns www.{HOST}"));
+    for (directory, pem) in [("good", &proxy.certificate().unwrap()), ("bad", &untrusted)] {
+        fs::create_dir(home.path().join(directory)).unwrap();
+        for name in [format!("{HOST}.pem"), format!("www.{HOST}.pem"), "file".into()] {
+            fs::write(home.path().join(directory).join(name), pem).unwrap();
+        }
+    }
+    run(stack.hsm_as("web").args(["site", "add", "--cert"]).arg(home.path().join("bad/file")))
+        .success();
+    let config = home.path().join("proxy.toml");
+    let text = fs::read_to_string(&config).unwrap();
+    let switch = |proxy: &ProxyProcess, source: &str| {
+        let source = if source.contains('/') { home.path().join(source) } else { source.into() };
+        replace(&config, text.replace("cert = \"acme\"", &format!("cert = {source:?}")));
+        proxy.command(&["reload"])
+    };
+    for (from, to) in [
+        ("acme", "bad/"),
+        ("good/file", "bad/"),
+        ("good/file", "cluster"),
+        ("good/", "bad/"),
+        ("good/", "bad/file"),
+    ] {
+        switch(&proxy, from).success();
+        let reload = switch(&proxy, to);
+        // The cluster is queried only for a handshake.
+        let is_refused = reload.code == Some(1) && reload.stderr.contains("hsm-proxy accept");
+        assert!(is_refused || to == "cluster", "{from} to {to}: {reload:?}");
+        run(&mut proxy.curl(HOST, &root)).success();
+        proxy.start_again();
+        assert_eq!(proxy.await_new(&root, ""), served, "{from} to {to}");
+    }
+    let new_root = home.path().join("new-root.pem");
+    replace(&store, [&root, &new_root].map(|it| fs::read(it).unwrap()).concat());
+    proxy.await_served(&new_root);
 }

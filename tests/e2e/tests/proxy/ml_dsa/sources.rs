@@ -41,9 +41,7 @@ fn cluster_sites_and_directories_serve_ml_dsa_across_a_rotation() {
 
     // Only the rotated key's chain leads to this root.
     fixture.ca("new-root", "44", None);
-    // A leaf alone would look like a chain that has lost its intermediate.
-    fixture.ca("new-ca", "44", Some("new-root"));
-    fixture.certify("site", "new-ca", "--dns stored.example.org");
+    fixture.certify("site", "new-root", "--dns stored.example.org");
     add(&fixture).success();
     wait::eventually("the new key signs", || {
         fixture.proxy.connect("stored.example.org", &fixture.pem("new-root")).is_ok()
