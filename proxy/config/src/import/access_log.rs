@@ -88,7 +88,7 @@ pub(super) fn translate(
 }
 
 /// Returns the `access-log` of a server's site, unless the one in the keys of `[log]` is right.
-pub(super) fn of_site(server: &Scope<'_>, log: &Keys) -> Option<String> {
+pub(super) fn site_log(server: &Scope<'_>, log: &Keys) -> Option<String> {
     let shared = log.get("access")?.as_str()?;
     Some(chosen(server).map_or_else(|| PACKAGED_LOG.into(), file)).filter(|own| own != shared)
 }
@@ -98,7 +98,7 @@ fn chosen<'a>(server: &Scope<'a>) -> Option<&'a Directive> {
     server.all("access_log").iter().copied().min_by_key(|it| (it.value() != "off", is_off(it)))
 }
 
-fn is_off(directive: &Directive) -> bool {
+pub(super) fn is_off(directive: &Directive) -> bool {
     matches!(directive.value(), "off" | "/dev/null")
 }
 

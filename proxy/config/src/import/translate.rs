@@ -903,7 +903,12 @@ fn access_logs(
     let log = access_log::translate(http, &scopes, is_complete, notes);
     for site in sites {
         let server = site.servers.first().map(|&index| &servers[index].scope);
-        if let Some(own) = server.and_then(|server| access_log::of_site(server, &log)) {
+        if let Some(own) = server.and_then(|server| access_log::site_log(server, &log)) {
+            let merged = site.servers.iter().skip(1).filter(|_| own == "off");
+            let lost = merged.flat_map(|&index| servers[index].scope.own("access_log"));
+            for directive in lost.filter(|it| !access_log::is_off(it)) {
+                notes.changed(directive, "another server of this site turns its `access-log` off");
+            }
             site.tables.site.keys.set("access-log", own);
         }
     }

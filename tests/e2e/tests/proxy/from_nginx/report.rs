@@ -102,6 +102,10 @@ fn each_imported_site_keeps_its_log() {
     imported.assert_keys("site.1", "access-log = 'off'");
     imported.assert_keys("site.2", "access-log = '/var/log/hsm-proxy/c-d.log'");
     imported.assert_keys("site.3", "access-log = '/var/log/hsm-proxy/access.log'");
+
+    let plain = format!("server {{ server_name a; {} {PASS} }}", logs[0]);
+    let merged = Imported::new(&format!("{plain}{}", server("a", &format!("{} {PASS}", logs[1]))));
+    assert!(merged.text.contains("turns its `access-log` off"), "{}", merged.text);
 }
 
 #[test]
