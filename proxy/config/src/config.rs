@@ -246,6 +246,11 @@ impl Config {
             config.streams.append(&mut part.streams);
             config.included_files.extend(source.path.clone());
         }
+        // Without these networks, the address rules would apply to the load balancers instead of
+        // the clients. So an unusable file invalidates the configuration.
+        for path in &config.proxy.accept_forwarded_file {
+            config.proxy.accept_forwarded_from.extend(network::read(path)?);
+        }
         sources.insert(0, main);
         control::merge(&mut config, &mut sources, defaults.as_ref(), document)?;
         for site in &mut config.sites {
@@ -369,6 +374,7 @@ impl Config {
         let others = self.sites.iter().flat_map(|site| site.ocsp.iter().chain(&site.client_crl));
         // The connections reload these themselves, but their expiry warnings need a reload.
         let hsm = self.hsm.tls_ca.iter().chain(&self.hsm.tls_certificate);
+        let others = others.chain(&self.proxy.accept_forwarded_file);
         others.chain(self.password_files()).chain(self.network_files()).chain(hsm)
     }
 

@@ -295,6 +295,8 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     } else if !config.include.is_empty() {
         // Each document would read the files again, possibly while they are being written.
         "control.url can't be combined with `include`: move the included tables to this file"
+    } else if !config.proxy.accept_forwarded_file.is_empty() {
+        "control.url can't be combined with `accept-forwarded-file`: use `accept-forwarded-from`"
     } else {
         return Ok(());
     };

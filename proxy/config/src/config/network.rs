@@ -4,12 +4,15 @@ mod set;
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::Path;
 use std::str::FromStr;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
 pub use set::NetworkSet;
+
+const MAX_NETWORKS: usize = 1_000;
 
 /// A network in CIDR notation (`10.0.0.0/8`, `2001:db8::/32`), or one address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, JsonSchema)]
@@ -127,7 +130,6 @@ impl<'de> Deserialize<'de> for Network {
 /// Deserializes a list of networks. The length is limited because each client address is checked
 /// against it linearly.
 pub(super) fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Network>, D::Error> {
-    const MAX_NETWORKS: usize = 1_000;
     let networks = Vec::<Network>::deserialize(deserializer)?;
     match networks.len() {
         0..=MAX_NETWORKS => Ok(networks),
@@ -135,6 +137,22 @@ pub(super) fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Net
             "expected at most {MAX_NETWORKS} networks, got {count}; `allow-file` and `deny-file` \
              take longer lists, also of nginx's directives"
         ))),
+    }
+}
+
+/// Reads a file of `accept-forwarded-file`. Errors quote nothing, since a wrong file may be secret.
+pub(super) fn read(path: &Path) -> Result<Vec<Network>, super::ConfigError> {
+    let source = super::source::Source::read(path)?;
+    let error = |message| source.error(None, format!("accept-forwarded-file: {message}"));
+    let entries = source.text.lines().map(|line| line.split('#').next().unwrap_or(line).trim());
+    let mut networks = Vec::new();
+    for (number, entry) in (1u32..).zip(entries).filter(|(_, entry)| !entry.is_empty()) {
+        let invalid = |_| error(format!("line {number} is not a network like 10.0.0.0/8"));
+        networks.push(entry.parse().map_err(invalid)?);
+    }
+    match networks.len() {
+        1..=MAX_NETWORKS => Ok(networks),
+        count => Err(error(format!("expected 1 to {MAX_NETWORKS} networks, got {count}"))),
     }
 }
 

@@ -42,6 +42,10 @@ pub struct ProxySettings {
     /// client's address.
     #[serde(deserialize_with = "network::list")]
     pub accept_forwarded_from: Vec<Network>,
+    /// One or more files with a network on each line, for `accept-forwarded-from`.
+    #[serde(deserialize_with = "super::files::lists", skip_serializing_if = "Vec::is_empty")]
+    #[schemars(with = "super::host::OneOrMore")]
+    pub accept_forwarded_file: Vec<PathBuf>,
     /// The header in which trusted load balancers report the client's address.
     pub forwarded_header: ForwardedHeader,
     /// Which of several addresses in that header is the client's.
@@ -155,6 +159,7 @@ impl Default for ProxySettings {
             redirect_port: 443,
             accept_proxy_protocol_from: Vec::new(),
             accept_forwarded_from: Vec::new(),
+            accept_forwarded_file: Vec::new(),
             forwarded_header: ForwardedHeader::default(),
             forwarded_address: ForwardedAddress::default(),
             workers: 0,

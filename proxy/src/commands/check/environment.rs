@@ -185,6 +185,7 @@ fn input_files(config: &Config, file: &Path) -> BTreeSet<PathBuf> {
     sites
         .chain(hsm.into_iter().flatten().chain(upstreams).cloned())
         .chain(config.password_files().chain(config.network_files()).cloned())
+        .chain(config.proxy.accept_forwarded_file.iter().cloned())
         .chain([file.to_owned()])
         .collect()
 }

@@ -83,7 +83,7 @@ fn all_cells_follow_the_rules() {
 fn a_reload_to_an_unusable_path_costs_no_request_and_no_protection() {
     let matrix = Matrix::load();
     let rows = matrix.rows["proxy"].iter().filter(|(name, row)| {
-        // No setting names these two.
+        // No setting names these two. `site_options` tests the files that are part of `--config`.
         !["--config", "site.cert (file in a directory)"].contains(&name.as_str())
             && matches!(
                 row.resource,

@@ -149,6 +149,49 @@ fn only_a_first_login_or_allow_file_fails_closed_in_a_reload() {
 }
 
 #[test]
+fn a_reload_to_an_unusable_include_costs_no_protection() {
+    let directory = tempfile::tempdir().unwrap();
+    let route = "[[route]]\nsite = '*'\npath = '/admin'\nallow = []";
+    for (name, text) in [("good", route), ("empty", ""), ("garbage", "<html>")] {
+        fs::write(directory.path().join(name), text).unwrap();
+    }
+    let proxy = PlainProxy::start(directory.path(), "to = 'respond:200'\n");
+    let main = fs::read_to_string(&proxy.file).unwrap();
+    let include = |patterns: &[&str]| {
+        fs::write(&proxy.file, format!("include = {patterns:?}\n{main}")).unwrap();
+        proxy.command(&["reload"])
+    };
+    include(&["good", "*.later"]).success();
+    for pattern in ["missing", "missing/*", "*.missing", "empty", "garbage", "."] {
+        assert_eq!(include(&[pattern]).code, Some(1), "{pattern}");
+        assert_eq!(["/", "/admin"].map(|it| proxy.curl(it, &[])[..3].to_owned()), ["200", "403"]);
+    }
+    include(&["*.later"]).success();
+}
+
+#[test]
+fn files_of_load_balancers_are_followed_unless_they_are_unusable() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
+    for (name, text) in [("v4", "# CDN\r\n127.0.0.0/8"), ("v6", "::1\n"), ("empty", "")] {
+        fs::write(path(name), text).unwrap();
+    }
+    let proxy = PlainProxy::start(directory.path(), "to = 'respond:200'\ndeny = ['192.0.2.1']");
+    let status = || proxy.curl("/", &["-H", "X-Forwarded-For: 192.0.2.1"])[..3].to_owned();
+    let main = fs::read_to_string(&proxy.file).unwrap();
+    for name in ["v4", "empty", "users", ".", "missing"] {
+        let key = format!("[proxy]\naccept-forwarded-file = {:?}", ["v6", name].map(path));
+        fs::write(&proxy.file, main.replace("[proxy]", &key)).unwrap();
+        assert_eq!(proxy.command(&["reload"]).code, Some(i32::from(name != "v4")), "{name}");
+        assert_eq!(status(), "403", "{name}");
+    }
+    fs::write(path("missing"), "10.0.0.0/8").unwrap();
+    wait::eventually("the header is ignored", || status() == "200");
+    fs::write(path("v6"), "127.0.0.0/8").unwrap();
+    wait::eventually("the header is trusted", || status() == "403");
+}
+
+#[test]
 fn protections_without_effect_are_reported() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("one"), "10.0.0.0/8\n10.0.0.0/9\n::1; ::2\n").unwrap();
