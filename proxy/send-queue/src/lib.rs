@@ -33,6 +33,10 @@ pub struct SendState {
     pub is_empty: bool,
     /// The time since data was last sent, or since the last ACK arrived, whichever is longer.
     pub quiet: Duration,
+    /// The most bytes that may be in flight.
+    pub congestion_window: u64,
+    /// The smoothed round-trip time, or zero if none was measured.
+    pub rtt: Duration,
 }
 
 /// Returns the state of a TCP socket that another object owns. It only reads counters, so a stale
@@ -55,6 +59,8 @@ pub fn send_state(socket: RawFd) -> io::Result<SendState> {
     Ok(SendState {
         acknowledged: info.tcpi_bytes_acked,
         is_empty: info.tcpi_unacked == 0 && info.tcpi_notsent_bytes == 0,
+        congestion_window: u64::from(info.tcpi_snd_cwnd) * u64::from(info.tcpi_snd_mss),
+        rtt: Duration::from_micros(info.tcpi_rtt.into()),
         quiet: Duration::from_millis(info.tcpi_last_data_sent.max(info.tcpi_last_ack_recv).into()),
     })
 }

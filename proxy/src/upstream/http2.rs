@@ -1,6 +1,7 @@
 //! An HTTP/2 connection to an upstream. It uses h2 directly, because hyper hides flow control.
 
 use std::future::poll_fn;
+use std::os::fd::AsRawFd;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Poll, ready};
@@ -23,16 +24,18 @@ use crate::http::body::RequestBody;
 use crate::http::headers;
 use crate::http::http2::{BodyWriter, DATA_FRAME_BUDGET, KeepAlive, Receiver};
 use crate::http::upstream_error::UpstreamError;
+use crate::peers::transport::Transport;
 
 /// The maximum size of the headers in an HTTP/2 response, in bytes.
 const MAX_HEADER_BYTES: u32 = 256 * 1024;
 
-/// The most response bytes that an upstream may send before the client has consumed them.
-const MAX_STREAM_WINDOW: u32 = 512 * 1024;
+/// The bounds of the response bytes that an upstream may send before the client has consumed them.
+const MIN_STREAM_WINDOW: u32 = 512 * 1024;
+const MAX_STREAM_WINDOW: u32 = 4 << 20;
 
-/// The same limit for all responses of one connection together. Stalled streams can't use it up,
-/// so they don't hold up the others.
-const CONNECTION_WINDOW: u32 = (sharing::MAX_STREAMS + 1) * MAX_STREAM_WINDOW;
+/// The window for each millisecond of the round trip. h2 returns credit late, so this is enough for
+/// about 200 Mbit/s.
+const WINDOW_PER_MILLISECOND: u128 = 40 * 1024;
 
 /// The ping interval of an HTTP/2 connection with active requests. gRPC servers close connections
 /// that are pinged more than once in five minutes (`too_many_pings`). TCP keepalive detects a dead
@@ -60,14 +63,18 @@ impl Http2Sender {
         stream: Stream,
         peer: Rc<Peer>,
     ) -> Result<(Self, impl Future<Output = Result<(), h2::Error>>), h2::Error> {
-        let receiver = Receiver::new(MAX_STREAM_WINDOW, CONNECTION_WINDOW);
+        let state = stream.tcp().and_then(|it| tcp_send_queue::send_state(it.as_raw_fd()).ok());
+        let stream_window = stream_window(state.map_or(Duration::ZERO, |it| it.rtt));
+        // Stalled streams can't use this up, so they don't hold up the others.
+        let connection_window = (sharing::MAX_STREAMS + 1) * stream_window;
+        let receiver = Receiver::new(stream_window, connection_window);
         let tracker = ExchangeTracker::default();
         let stream = Resettable::new(stream, tracker.clone());
         let (sender, mut connection) = Builder::new()
             .enable_push(false)
             .initial_max_send_streams(sharing::MAX_STREAMS as usize)
-            .initial_window_size(MAX_STREAM_WINDOW)
-            .initial_connection_window_size(CONNECTION_WINDOW)
+            .initial_window_size(stream_window)
+            .initial_connection_window_size(connection_window)
             .data_frame_budget(DATA_FRAME_BUDGET)
             .max_send_buffer_size(BUFFER_SIZE)
             .max_header_list_size(MAX_HEADER_BYTES)
@@ -159,5 +166,23 @@ impl Drop for Upload {
         if let Some(writer) = &mut self.writer {
             writer.reset(Reason::CANCEL);
         }
+    }
+}
+
+/// Returns the window of a connection's streams. It never changes, because Tomcat and others
+/// mishandle that.
+fn stream_window(round_trip: Duration) -> u32 {
+    let window = round_trip.as_millis() * WINDOW_PER_MILLISECOND;
+    window.clamp(MIN_STREAM_WINDOW.into(), MAX_STREAM_WINDOW.into()) as u32
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_distant_upstream_gets_a_larger_window() {
+        let kibibytes = [0, 10, 80, 5000].map(|it| stream_window(Duration::from_millis(it)) >> 10);
+        assert_eq!(kibibytes, [512, 512, 3200, 4096]);
     }
 }
