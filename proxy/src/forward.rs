@@ -22,6 +22,7 @@ mod linger;
 mod metered;
 mod no_content;
 pub(crate) mod plain;
+mod priority;
 mod raw_target;
 pub(crate) mod recorder;
 mod redirect;

@@ -8,7 +8,7 @@ use tokio::time::{Sleep, sleep};
 
 /// The time by which an upstream's response must be complete.
 pub(crate) struct Deadline {
-    timeout: Duration,
+    pub(super) timeout: Duration,
     timer: Pin<Box<Sleep>>,
 }
 

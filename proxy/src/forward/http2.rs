@@ -18,6 +18,7 @@ mod shared_io;
 #[cfg(test)]
 mod tests;
 mod tracker;
+mod unsent;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -30,12 +31,15 @@ use tokio::io::AsyncWrite;
 
 use super::drive::ServeError;
 use super::metered::{Metered, poll_first_bytes};
+use super::priority::SendOrder;
 use super::{Client, exchange};
 use crate::config::Limits;
 use crate::http::http2::{DATA_FRAME_BUDGET, KeepAlive};
 use crate::http::http2_frames as frames;
+use crate::peers::transport::Transport;
 use request::NewStream;
 use shared_io::SharedIo;
+use unsent::UnsentLimit;
 
 /// Starts the streams of all connections of a worker.
 pub(super) type StreamPacer = pacer::Pacer<NewStream>;
@@ -79,6 +83,8 @@ pub(super) struct Http2 {
     io: SharedIo,
     state: State,
     closing: bool,
+    order: SendOrder,
+    unsent: UnsentLimit,
 }
 
 enum State {
@@ -100,7 +106,14 @@ impl Http2 {
     pub(super) fn new(client: Rc<Client>, io: Metered) -> Self {
         let io = SharedIo::new(io);
         let state = State::Handshaking(Box::pin(client.forwarder.http2.handshake(io.clone())));
-        Self { client, io, state, closing: false }
+        Self {
+            client,
+            io,
+            state,
+            closing: false,
+            order: SendOrder::default(),
+            unsent: UnsentLimit::default(),
+        }
     }
 
     /// Starts a graceful shutdown. The connection must be polled afterwards.
@@ -135,6 +148,17 @@ impl Http2 {
         self.state = State::Serving(Box::new(Serving { connection, keep_alive }));
     }
 
+    /// Sends what h2 has written, and starts the next turn when little of it is left.
+    fn send(&mut self, cx: &mut Context<'_>) -> std::io::Result<()> {
+        if self.io.send_frames(cx)?.is_ready()
+            && self.order.needs_turn(cx)
+            && let Poll::Ready(quantum) = self.unsent.poll_quantum(cx, self.io.inner().tcp())?
+        {
+            self.order.start_turn(quantum);
+        }
+        Ok(())
+    }
+
     fn poll_state(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ServeError>> {
         loop {
             match &mut self.state {
@@ -163,6 +187,7 @@ impl Http2 {
                             request: (head, body),
                             reply,
                             io: self.io.downgrade(),
+                            order: self.order.clone(),
                         });
                     }
                     self.client.activity.set_has_streams(connection.has_streams());
@@ -195,7 +220,7 @@ impl Future for Http2 {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let polled = self.poll_state(cx);
-        match self.io.send_frames(cx) {
+        match self.send(cx) {
             Err(error) if polled.is_pending() => Poll::Ready(Err(error.into())),
             _ => polled,
         }

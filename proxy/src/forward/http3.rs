@@ -24,6 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::drive::{ConnectionTimeouts, Controls, drive};
+use super::priority::{SendOrder, quantum};
 use super::{Client, NewConnection};
 use crate::boxed;
 use crate::metrics::Cut;
@@ -56,6 +57,7 @@ const READING_TIME: Duration = Duration::from_secs(5);
 struct Shared {
     client: Rc<Client>,
     quic: quic::Connection,
+    order: SendOrder,
     guard: RefCell<StreamGuard>,
     field_sections: FieldSectionBudget,
     /// One bit per type of unidirectional stream that the client may open only once.
@@ -74,6 +76,7 @@ impl NewConnection {
         let shared = Rc::new(Shared {
             client: self.into_client(),
             quic,
+            order: SendOrder::default(),
             guard: RefCell::new(StreamGuard::new(resets)),
             field_sections: FieldSectionBudget::default(),
             opened_stream_types: Cell::new(0),
@@ -92,6 +95,11 @@ impl NewConnection {
                 return Poll::Ready(result);
             }
             let _ = shared.quic.poll_packets(cx);
+            if shared.order.needs_turn(cx)
+                && let Some(window) = shared.quic.window_if_drained()
+            {
+                shared.order.start_turn(quantum(window));
+            }
             // This is the clock of the flood limits.
             activity.record_write();
             requests.as_mut().poll(cx)

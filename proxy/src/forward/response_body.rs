@@ -297,22 +297,29 @@ impl ResponseBody {
         }
         self
     }
-}
 
-impl Body for ResponseBody {
-    type Data = Bytes;
-    type Error = BodyError;
+    /// The time within which the whole exchange must be complete.
+    pub(super) fn timeout(&self) -> Option<Duration> {
+        let source = match &self.source {
+            Source::Compressed(compressed) => &compressed.inner,
+            other => other,
+        };
+        if let Source::Timed(timed) = source { Some(timed.1.timeout) } else { None }
+    }
 
-    fn poll_frame(
-        self: Pin<&mut Self>,
+    /// Returns the next frame. It may read `min_space` bytes even if the backlog is full.
+    pub(super) fn poll_next(
+        &mut self,
         cx: &mut Context<'_>,
+        min_space: Option<usize>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let Self { source, first, stall, backlog, record, .. } = self.get_mut();
+        let Self { source, first, stall, backlog, record, .. } = self;
         if let Some(first) = first.take() {
             return Poll::Ready(Some(*first));
         }
         let limit = match backlog.as_ref().map(|backlog| backlog.poll_space(cx)) {
             Some(Poll::Ready(space)) => space,
+            Some(Poll::Pending) if let Some(space) = min_space => space,
             Some(Poll::Pending) => {
                 // The client's delay must not count against the upstream.
                 stall.reset();
@@ -346,6 +353,18 @@ impl Body for ResponseBody {
             }
         }
         Poll::Ready(frame)
+    }
+}
+
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        self.get_mut().poll_next(cx, None)
     }
 
     fn is_end_stream(&self) -> bool {

@@ -98,6 +98,12 @@ impl Connection {
         transport.registration.wake();
     }
 
+    /// Returns the congestion window, unless stream data is still waiting to be sent.
+    pub(crate) fn window_if_drained(&self) -> Option<u64> {
+        let transport = self.0.borrow();
+        (transport.queued == 0).then(|| transport.connection.congestion_state().window())
+    }
+
     pub(crate) fn rtt(&self) -> Duration {
         self.0.borrow().connection.rtt()
     }
@@ -224,7 +230,8 @@ impl SendStream {
     ) -> Poll<Result<(), StreamError>> {
         self.connection.poll(WakeEvent::Write(self.id), cx, |transport| {
             match transport.connection.send_stream(self.id).write_chunks(parts) {
-                Ok(_) => {
+                Ok(written) => {
+                    transport.queued += written.bytes;
                     transport.registration.wake();
                     Some(Ok(()))
                 }
@@ -280,6 +287,8 @@ impl Drop for SendStream {
         if transport.close_reason.is_none()
             && transport.connection.send_stream(self.id).reset(VarInt::from_u32(self.code)).is_ok()
         {
+            // quinn has discarded an unknown part of it.
+            transport.queued = 0;
             transport.registration.wake();
         }
     }

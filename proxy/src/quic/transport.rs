@@ -50,6 +50,9 @@ pub(crate) struct Transport {
     pub(super) registration: Registration,
     pub(super) window: ReceiveWindow,
     pub(super) progress: ConnectionProgress,
+    /// A lower bound of the stream data that quinn has not sent yet, which it does not report.
+    /// Whole datagrams are subtracted from what was written.
+    pub(super) queued: usize,
     timer: Pin<Box<Sleep>>,
     /// When the timer fires, if it is set.
     armed: Option<Instant>,
@@ -87,6 +90,7 @@ impl Transport {
             progress: ConnectionProgress::default(),
             registration,
             timer: Box::pin(sleep(Duration::ZERO)),
+            queued: 0,
             armed: None,
             unsent: None,
             is_connected: false,
@@ -243,6 +247,7 @@ impl Transport {
             let Some(transmit) = self.connection.poll_transmit(now, segments, packets) else {
                 return;
             };
+            self.queued = self.queued.saturating_sub(transmit.size);
             if !socket.send(&transmit, packets) {
                 self.unsent = Some(Box::new((transmit, packets.clone())));
                 return;

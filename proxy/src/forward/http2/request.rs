@@ -15,9 +15,10 @@ use hyper::body::{Body, Frame, SizeHint};
 use super::pacer::Start;
 use super::shared_io::WeakIo;
 use crate::forward::activity::InFlight;
+use crate::forward::priority::{Priority, ScheduledBody, SendOrder};
 use crate::forward::stream::{Continue, split};
 use crate::forward::{Client, exchange};
-use crate::http::body::{Backlog, BodyError, ClientBody, StallTimer};
+use crate::http::body::{BodyError, ClientBody, StallTimer};
 use crate::http::headers;
 use crate::http::http2::{BodyWriter, RecvBody};
 use crate::metrics::Cut;
@@ -28,11 +29,12 @@ pub(in crate::forward) struct NewStream {
     pub(super) request: (Box<Parts>, Option<RecvBody>),
     pub(super) reply: SendResponse<Bytes>,
     pub(super) io: WeakIo,
+    pub(super) order: SendOrder,
 }
 
 impl Start for NewStream {
     fn run(self) -> impl Future<Output = Result<(), h2::Error>> {
-        serve(self.client, self.request, self.reply, self.io)
+        serve(self.client, self.request, self.reply, self.io, self.order)
     }
 }
 
@@ -41,6 +43,7 @@ async fn serve(
     (mut head, data): (Box<Parts>, Option<RecvBody>),
     mut reply: SendResponse<Bytes>,
     io: WeakIo,
+    order: SendOrder,
 ) -> Result<(), h2::Error> {
     // A request and its reset often arrive together, and a closing connection still yields the
     // requests that it has read. Don't forward those.
@@ -51,6 +54,7 @@ async fn serve(
     let mut stall = StallTimer::new(client.forwarder.stream_stall);
     let is_head = head.method == Method::HEAD;
     headers::trim_values(&mut head.headers);
+    let priority = Priority::from_request(&head.headers, &order);
     let (body, mut send_continue) = match data.filter(|data| !data.is_end_stream()) {
         Some(data) => {
             let body = Upload { data, _in_flight: InFlight::begin(&client.activity, true) };
@@ -77,26 +81,29 @@ async fn serve(
         .await?
     };
     let (head, body) = split(response, is_head);
+    let id = reply.stream_id().as_u32();
+    let body = body.map(|it| ScheduledBody::new(it, head.headers(), priority, order, id.into()));
     let stream = reply
         .send_response(head, body.is_none())
         .inspect_err(|_| reply.send_reset(Reason::INTERNAL_ERROR))?;
     let Some(body) = body else { return Ok(()) };
-    stall.extend_limit(body.stall_timeout());
+    stall.extend_limit(body.inner.stall_timeout());
     let mut writer = BodyWriter::new(body, stream);
     poll_fn(|cx| {
         let written = writer.poll(cx, |body| {
             stall.reset();
-            body.activity().count_chunk();
+            body.inner.activity().count_chunk();
         });
-        if written.is_ready()
-            || !(writer.is_blocked() || writer.body().backlog().is_some_and(Backlog::is_full))
-        {
+        if writer.is_blocked() {
+            writer.body_mut().sender.leave();
+        }
+        if written.is_ready() || !(writer.is_blocked() || writer.body().is_blocked()) {
             stall.reset();
             return written;
         }
         // Without this timer, a client could open streams and never open their windows. Each would
         // hold an upstream connection, while pings keep the client's connection alive.
-        ready!(stall.poll_undelivered(cx, || io.last_progress(reply.stream_id().as_u32())));
+        ready!(stall.poll_undelivered(cx, || io.last_progress(id)));
         client.record_cut(Cut::Stall);
         Poll::Ready(Err(writer.reset(Reason::CANCEL)))
     })

@@ -88,9 +88,8 @@ impl SharedIo {
     }
 
     /// Sends what h2 has written, as far as the client accepts it. Must follow each poll of h2.
-    pub(super) fn send_frames(&self, cx: &mut Context<'_>) -> io::Result<()> {
-        let _is_flushed = Pin::new(&mut *self.inner()).poll_flush(cx)?;
-        Ok(())
+    pub(super) fn send_frames(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.inner()).poll_flush(cx)
     }
 }
 

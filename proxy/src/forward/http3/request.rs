@@ -16,9 +16,9 @@ use super::frames::{self, Reader, Writer};
 use super::{Shared, head, qpack};
 use crate::forward::activity::InFlight;
 use crate::forward::exchange;
-use crate::forward::response_body::ResponseBody;
+use crate::forward::priority::{Priority, ScheduledBody};
 use crate::forward::stream::{Continue, content_length, split};
-use crate::http::body::{Backlog, ClientBody, MAX_DISCARD_TIME, StallTimer};
+use crate::http::body::{ClientBody, MAX_DISCARD_TIME, StallTimer};
 use crate::http::headers;
 use crate::metrics::{Cut, RefusedRequest};
 use crate::peers::abuse::Abuse;
@@ -81,7 +81,7 @@ pub(super) async fn serve(shared: Rc<Shared>, writer: SendStream, reader: RecvSt
 struct Responder {
     writer: Writer,
     /// Dropping the body logs the request.
-    body: Option<ResponseBody>,
+    body: Option<ScheduledBody>,
     has_stalled: bool,
 }
 
@@ -92,10 +92,10 @@ impl Responder {
         // The headers keep the buffer alive that they were read into.
         drop(head);
         let Some(body) = body else { return Ok(()) };
-        writer.stall.extend_limit(body.stall_timeout());
+        writer.stall.extend_limit(body.inner.stall_timeout());
         while !body.is_end_stream() {
             let next = poll_fn(|cx| {
-                if let Some(backlog) = body.backlog() {
+                if let Some(backlog) = body.inner.backlog() {
                     backlog.set_min_capacity(
                         CONGESTION_WINDOWS * writer.stream.congestion_window() as usize,
                     );
@@ -106,14 +106,24 @@ impl Responder {
                 if writer.stream.poll_end(cx)?.is_ready() {
                     return Poll::Ready(Ok(None));
                 }
-                if body.backlog().is_some_and(Backlog::is_full) {
+                if body.is_blocked() {
                     return writer.poll_stalled(cx).map_ok(|()| None);
                 }
                 writer.stall.reset();
                 Poll::Pending
             });
             match next.await?.map(|frame| frame.into_data().map_err(Frame::into_trailers)) {
-                Some(Ok(data)) if !data.is_empty() => writer.data(data, body.backlog()).await?,
+                Some(Ok(data)) if !data.is_empty() => {
+                    let mut write = pin!(writer.data(data, body.inner.backlog()));
+                    poll_fn(|cx| {
+                        let written = write.as_mut().poll(cx);
+                        if written.is_pending() {
+                            body.sender.leave();
+                        }
+                        written
+                    })
+                    .await?;
+                }
                 Some(Err(Ok(mut trailers))) => {
                     headers::prepare_trailers(&mut trailers);
                     if !trailers.is_empty() {
@@ -125,7 +135,7 @@ impl Responder {
                 None => break,
             }
         }
-        body.close();
+        body.inner.close();
         Ok(())
     }
 
@@ -146,7 +156,7 @@ impl Drop for Responder {
         // Clients often close the connection without acknowledging the last packets.
         let is_delivered = !self.has_stalled && self.writer.may_be_delivered();
         let in_transit = if is_delivered { delivery.unacknowledged() } else { 0 };
-        body.set_sent(delivery.acknowledged() + in_transit);
+        body.inner.set_sent(delivery.acknowledged() + in_transit);
     }
 }
 
@@ -156,7 +166,7 @@ async fn answer(
     writer: &mut Writer,
     reader: Reader,
     upload: &mut Option<Rc<Upload>>,
-) -> Result<(Response<()>, Option<ResponseBody>), Error> {
+) -> Result<(Response<()>, Option<ScheduledBody>), Error> {
     let client = Rc::clone(&shared.client);
     let read = timeout(client.forwarder.timeouts.header, read(shared, reader, upload)).await;
     let (request, mut send_continue) = read.map_err(|_| Error::Incomplete)??;
@@ -166,6 +176,7 @@ async fn answer(
         return Err(error.into());
     }
     let is_head = request.method() == Method::HEAD;
+    let priority = Priority::from_request(request.headers(), &shared.order);
     let mut answer = pin!(exchange::exchange(client, exchange::split(request)));
     loop {
         let interim = poll_fn(|cx| {
@@ -177,7 +188,14 @@ async fn answer(
         });
         match interim.await? {
             Ok(interim) => write_headers(writer, Some(interim.status()), interim.headers()).await?,
-            Err(response) => return Ok(split(response, is_head)),
+            Err(response) => {
+                let (head, body) = split(response, is_head);
+                let order = shared.order.clone();
+                let id = writer.stream.id();
+                let body =
+                    body.map(|it| ScheduledBody::new(it, head.headers(), priority, order, id));
+                return Ok((head, body));
+            }
         }
     }
 }

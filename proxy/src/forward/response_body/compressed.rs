@@ -23,7 +23,7 @@ const MAX_INPUT_PER_POLL: usize = 256 * 1024;
 /// A body that is compressed while it is streamed. When the upstream pauses, everything before the
 /// pause is sent to the client. So server-sent events arrive without delay.
 pub(crate) struct Compressed {
-    inner: Source,
+    pub(super) inner: Source,
     /// `None` after the end of the body was written.
     encoder: Option<(Encoder, CompressorSlot)>,
     /// Whether something was written since the last flush.

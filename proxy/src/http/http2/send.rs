@@ -28,6 +28,10 @@ impl<B: Body<Data = Bytes, Error = BodyError> + Unpin> BodyWriter<B> {
         &self.body
     }
 
+    pub(crate) fn body_mut(&mut self) -> &mut B {
+        &mut self.body
+    }
+
     /// Whether a chunk is waiting for flow control capacity.
     pub(crate) fn is_blocked(&self) -> bool {
         self.next.is_some()

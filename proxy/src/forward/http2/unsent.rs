@@ -1,0 +1,55 @@
+//! Keeps the kernel's queue short, because an urgent response can't overtake the data in it.
+
+use std::io;
+use std::os::fd::AsRawFd;
+use std::task::{Context, Poll, ready};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use socket2::SockRef;
+use tokio::io::Interest;
+use tokio::net::TcpStream;
+
+use crate::forward::priority::quantum;
+use crate::pace::LARGE_CHUNK;
+
+/// The `TCP_NOTSENT_LOWAT` of a connection that uses priorities.
+pub(super) struct UnsentLimit(usize);
+
+impl UnsentLimit {
+    /// Waits until the socket has less than one turn left to send. Returns the length of a turn.
+    pub(super) fn poll_quantum(
+        &mut self,
+        cx: &mut Context<'_>,
+        socket: Option<&TcpStream>,
+    ) -> Poll<io::Result<usize>> {
+        let Some(socket) = socket else { return Poll::Ready(Ok(LARGE_CHUNK)) };
+        loop {
+            ready!(socket.poll_write_ready(cx))?;
+            let state = tcp_send_queue::send_state(socket.as_raw_fd());
+            let quantum = state.map_or(LARGE_CHUNK, |it| quantum(it.congestion_window));
+            // A socket is writable below half of the limit.
+            let limit = LARGE_CHUNK.min(2 * quantum);
+            if std::mem::replace(&mut self.0, limit) != limit {
+                // If this fails, the kernel only buffers more.
+                let _ = SockRef::from(socket).set_tcp_notsent_lowat(limit as u32);
+            }
+            if socket.try_io(Interest::WRITABLE, || check_writable(socket)).is_ok() {
+                return Poll::Ready(Ok(quantum));
+            }
+        }
+    }
+}
+
+impl Default for UnsentLimit {
+    fn default() -> Self {
+        Self(LARGE_CHUNK)
+    }
+}
+
+/// A write would not show this: the kernel fills its last buffer of 64 KiB whatever the limit is.
+fn check_writable(socket: &TcpStream) -> io::Result<()> {
+    match poll(&mut [PollFd::new(socket, PollFlags::OUT)], Some(&Timespec::default())) {
+        Ok(0) => Err(io::ErrorKind::WouldBlock.into()),
+        _ => Ok(()),
+    }
+}

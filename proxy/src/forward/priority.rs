@@ -1,0 +1,118 @@
+//! Sends the responses of an HTTP/2 or HTTP/3 connection by their `priority` header (RFC 9218).
+//!
+//! h2 has no priorities. quinn's are strict, and a change does not reach a stream that is waiting,
+//! so it could starve. The data therefore waits here, until the transport is about to run out.
+
+mod body;
+mod order;
+
+use http::header::CONTENT_DISPOSITION;
+use http::{HeaderMap, HeaderName, HeaderValue};
+
+use crate::http::headers::content_length;
+pub(super) use body::ScheduledBody;
+pub(super) use order::{SendOrder, quantum};
+
+static PRIORITY: HeaderName = HeaderName::from_static("priority");
+
+/// A longer response to a navigation counts as a download.
+const MAX_PAGE_LEN: u64 = 1 << 20;
+
+/// The priority of a response. A smaller one is sent first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Priority {
+    urgency: u8,
+    /// Whether the client can use a part of the response.
+    is_incremental: bool,
+}
+
+impl Priority {
+    const DEFAULT: Self = Self { urgency: 3, is_incremental: false };
+    const NAVIGATION: Self = Self { urgency: 0, is_incremental: true };
+
+    /// Returns the priority of a request, if it has one. The first one enables `order`.
+    pub(super) fn from_request(headers: &HeaderMap, order: &SendOrder) -> Option<Self> {
+        if headers.contains_key(&PRIORITY) {
+            order.enable();
+            return Some(Self::DEFAULT.merge(headers));
+        }
+        // Browsers omit the header if it has the default value, as for deferred scripts.
+        (order.is_enabled() && headers.contains_key("sec-fetch-dest")).then_some(Self::DEFAULT)
+    }
+
+    /// Returns the priority of the response, whose own header takes precedence (section 8).
+    fn with_response(mut self, headers: &HeaderMap) -> Self {
+        let is_attachment = |value: &HeaderValue| !value.as_bytes().starts_with(b"inline");
+        // A browser can't know that a link leads to a download, which must not block the site.
+        if self == Self::NAVIGATION
+            && (headers.get(CONTENT_DISPOSITION).is_some_and(is_attachment)
+                || content_length(headers) > Some(MAX_PAGE_LEN))
+        {
+            self.urgency = Self::DEFAULT.urgency;
+        }
+        self.merge(headers)
+    }
+
+    /// Applies the parameters in `headers`. Unknown and invalid ones are ignored (section 4).
+    fn merge(mut self, headers: &HeaderMap) -> Self {
+        for value in headers.get_all(&PRIORITY) {
+            for member in value.as_bytes().split(|&byte| byte == b',') {
+                match member.trim_ascii().split(|&byte| byte == b';').next() {
+                    Some([b'u', b'=', digit @ b'0'..=b'7']) => self.urgency = digit - b'0',
+                    Some(b"i" | b"i=?1") => self.is_incremental = true,
+                    Some(b"i=?0") => self.is_incremental = false,
+                    _ => {}
+                }
+            }
+        }
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(name: &'static str, value: &str) -> HeaderMap {
+        value.lines().map(|it| (HeaderName::from_static(name), it.parse().unwrap())).collect()
+    }
+
+    #[test]
+    fn valid_parameters_apply_and_others_are_ignored() {
+        for (value, urgency, is_incremental) in [
+            ("u=0, i", 0, true),
+            ("i", 3, true),
+            ("u=7;a=b,i=?1", 7, true),
+            ("u=1, i\nu=5, i=?0", 5, false),
+            ("u=8, i=1", 3, false),
+            ("u=-1, u=10, U=1, u, ,ix", 3, false),
+        ] {
+            let parsed = Priority::DEFAULT.merge(&headers("priority", value));
+            assert_eq!(parsed, Priority { urgency, is_incremental }, "{value}");
+        }
+    }
+
+    #[test]
+    fn a_download_is_not_urgent_and_an_upstream_may_set_the_priority() {
+        for (name, value, urgency) in [
+            ("content-length", "100000", 0),
+            ("content-length", "2000000", 3),
+            ("content-disposition", "inline", 0),
+            ("content-disposition", "attachment; filename=a.zip", 3),
+            ("priority", "u=6", 6),
+        ] {
+            let priority = Priority::NAVIGATION.with_response(&headers(name, value));
+            assert_eq!(priority, Priority { urgency, is_incremental: true }, "{value}");
+        }
+    }
+
+    #[test]
+    fn only_a_browser_that_uses_the_header_implies_the_default() {
+        let order = SendOrder::default();
+        let request = |name, value| Priority::from_request(&headers(name, value), &order);
+        assert_eq!(request("sec-fetch-dest", "script"), None);
+        assert!(request("priority", "u=0").is_some());
+        assert_eq!(request("sec-fetch-dest", "script"), Some(Priority::DEFAULT));
+        assert_eq!(request("content-type", "application/grpc"), None);
+    }
+}

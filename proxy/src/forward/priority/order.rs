@@ -1,0 +1,219 @@
+//! Decides which response of a connection sends next. It does no I/O.
+//!
+//! The responses that have data take turns, and each gives its turn to the most urgent one. So a
+//! response that keeps its turns has the same share as without priorities.
+
+#[cfg(test)]
+mod tests;
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::Priority;
+use crate::pace::{LARGE_CHUNK, MIN_CHUNK};
+
+/// How long a priority applies, from the response's first wait. Afterwards the response gets no
+/// turns from others, and keeps at least every second of its own. Upstreams abandon a response
+/// that is not read: Tomcat after 20 s, and nginx after 60 s.
+const PRIORITY_PERIOD: Duration = Duration::from_secs(10);
+
+/// The shortest turn, in bytes.
+const MIN_QUANTUM: usize = 8 * 1024;
+
+/// The bytes of [messages](Sender::take_message) that may be sent during one turn.
+const MESSAGE_CREDIT: usize = 4 * 1024;
+
+/// Returns the length of a turn. It delays an urgent response by a quarter of a round trip.
+pub(in crate::forward) fn quantum(congestion_window: u64) -> usize {
+    let bytes = (congestion_window / 4).min(LARGE_CHUNK as u64) as usize;
+    (bytes / MIN_QUANTUM).max(1) * MIN_QUANTUM
+}
+
+/// A shared handle to the order of one connection.
+#[derive(Clone, Default)]
+pub(in crate::forward) struct SendOrder(Rc<RefCell<State>>);
+
+#[derive(Default)]
+struct State {
+    is_enabled: bool,
+    /// The bytes that are left of the current turn.
+    credit: usize,
+    message_credit: usize,
+    /// The stream that has the turn. It is `None` only if there is no credit or the queue is empty.
+    current: Option<u64>,
+    turns: u64,
+    /// The streams that have data. The next turn belongs to the first one.
+    queue: VecDeque<Entry>,
+    connection: Option<Waker>,
+}
+
+struct Entry {
+    id: u64,
+    class: Class,
+    expiry: Instant,
+    /// The number of its last turn.
+    last_turn: u64,
+    has_yielded: bool,
+    waker: Waker,
+}
+
+/// The part that a response has in the order.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Class {
+    /// Neither gives nor receives turns.
+    Unordered,
+    /// Receives turns, and keeps its own.
+    TimeCritical(Priority),
+    Ordered(Priority),
+}
+
+impl SendOrder {
+    /// Whether responses must wait for their turns. That starts with the first priority.
+    pub(super) fn is_enabled(&self) -> bool {
+        self.0.borrow().is_enabled
+    }
+
+    pub(super) fn enable(&self) {
+        let mut state = self.0.borrow_mut();
+        if !std::mem::replace(&mut state.is_enabled, true) {
+            state.credit = MIN_CHUNK;
+        }
+    }
+
+    /// Whether a response waits for the next turn. The task is woken when that becomes true.
+    pub(in crate::forward) fn needs_turn(&self, cx: &Context<'_>) -> bool {
+        let mut state = self.0.borrow_mut();
+        state.connection.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
+        state.credit == 0 && !state.queue.is_empty()
+    }
+
+    /// Starts a turn of `quantum` bytes. Call this when the transport is about to run out of data.
+    pub(in crate::forward) fn start_turn(&self, quantum: usize) {
+        let mut state = self.0.borrow_mut();
+        state.credit = quantum;
+        state.message_credit = MESSAGE_CREDIT;
+        state.current = state.choose(Instant::now());
+    }
+}
+
+impl State {
+    /// Wakes and returns the stream that sends next.
+    fn choose(&mut self, now: Instant) -> Option<u64> {
+        let mut owner = self.queue.pop_front()?;
+        let may_yield =
+            matches!(owner.class, Class::Ordered(_)) && (now < owner.expiry || !owner.has_yielded);
+        let urgent = self
+            .queue
+            .iter_mut()
+            .filter(|it| may_yield && now < it.expiry)
+            .filter(|it| it.rank().is_some() && it.rank() < owner.rank())
+            .min_by_key(|it| (it.rank(), it.last_turn));
+        owner.has_yielded = urgent.is_some();
+        let chosen = urgent.unwrap_or(&mut owner);
+        self.turns += 1;
+        chosen.last_turn = self.turns;
+        chosen.waker.wake_by_ref();
+        let id = chosen.id;
+        self.queue.push_back(owner);
+        Some(id)
+    }
+}
+
+impl Entry {
+    /// Responses that are useless until they are complete go in the order of their requests.
+    fn rank(&self) -> Option<(Priority, u64)> {
+        let (Class::TimeCritical(priority) | Class::Ordered(priority)) = self.class else {
+            return None;
+        };
+        Some((priority, if priority.is_incremental { 0 } else { self.id }))
+    }
+}
+
+/// The handle of one response.
+pub(in crate::forward) struct Sender {
+    pub(super) order: SendOrder,
+    id: u64,
+    class: Class,
+    expiry: Option<Instant>,
+    is_queued: bool,
+}
+
+impl Sender {
+    pub(super) fn new(order: SendOrder, id: u64, class: Class) -> Self {
+        Self { order, id, class, expiry: None, is_queued: false }
+    }
+
+    /// Returns how many bytes it may send now.
+    pub(super) fn credit(&self) -> usize {
+        let state = self.order.0.borrow();
+        if state.current.is_none_or(|id| id == self.id) { state.credit } else { 0 }
+    }
+
+    /// Uses up to `len` bytes of its credit, and returns their number.
+    pub(super) fn take(&self, len: usize) -> usize {
+        let len = len.min(self.credit());
+        let mut state = self.order.0.borrow_mut();
+        state.credit -= len;
+        if len > 0 && state.credit == 0 {
+            state.current = None;
+            state.connection.iter().for_each(Waker::wake_by_ref);
+        }
+        len
+    }
+
+    /// Returns whether a small chunk that follows a pause may be sent out of turn, like the packet
+    /// of a sparse flow in FQ-CoDel (RFC 8290).
+    pub(super) fn take_message(&self, len: usize) -> bool {
+        let credit = &mut self.order.0.borrow_mut().message_credit;
+        credit.checked_sub(len).map(|left| *credit = left).is_some()
+    }
+
+    /// Joins the queue, while it has no credit. Only one task may call this.
+    pub(super) fn wait(&mut self, cx: &Context<'_>) {
+        if std::mem::replace(&mut self.is_queued, true) {
+            return;
+        }
+        let mut state = self.order.0.borrow_mut();
+        if state.queue.is_empty() {
+            state.connection.iter().for_each(Waker::wake_by_ref);
+        }
+        state.queue.push_back(Entry {
+            id: self.id,
+            class: self.class,
+            expiry: *self.expiry.get_or_insert_with(|| Instant::now() + PRIORITY_PERIOD),
+            last_turn: 0,
+            has_yielded: false,
+            waker: cx.waker().clone(),
+        });
+    }
+
+    pub(super) fn is_queued(&self) -> bool {
+        self.is_queued
+    }
+
+    /// Leaves the queue because it can't send, and passes on the rest of its turn.
+    pub(in crate::forward) fn leave(&mut self) {
+        if !std::mem::take(&mut self.is_queued) {
+            return;
+        }
+        let mut state = self.order.0.borrow_mut();
+        state.queue.retain(|entry| entry.id != self.id);
+        if state.queue.is_empty() {
+            state.queue.shrink_to_fit();
+        }
+        if state.current == Some(self.id) {
+            state.current = state.choose(Instant::now());
+        }
+    }
+}
+
+impl Drop for Sender {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
