@@ -51,6 +51,13 @@ const PATIENT: &str = "patient";
 /// would lack the CPU time and the ports for an overload.
 const BUSY_THREADS: usize = 5;
 
+/// The largest ratio of the capacities before and after a flood. The speed of a virtual core can
+/// change by a factor of two within seconds, without any steal time.
+const MAX_CAPACITY_CHANGE: f64 = 1.15;
+
+/// How often an invalid row is measured. A row that misses its goal is not repeated.
+const MAX_ATTEMPTS: usize = 4;
+
 #[derive(Clone, Copy)]
 enum Load {
     Rsa { factor: f64 },
@@ -82,7 +89,7 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     let mut rows = Vec::new();
     let outcome = named_or_all(&LOADS, &bench.scenario).try_for_each(|(load_name, load)| {
         for (server_name, server) in named_or_all(&SERVERS, &bench.scenario) {
-            if load.includes(server) {
+            for attempt in (1..=MAX_ATTEMPTS).filter(|_| load.includes(server)) {
                 let directory = tempfile::tempdir_in(testbed.settings().scratch)?;
                 let settings = Settings { scratch: directory.path(), ..testbed.settings() };
                 let client = Client::new(programs, settings.scratch, 1, cores)?;
@@ -92,7 +99,10 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
                     row.remove_goals();
                 }
                 println!("{row}");
-                rows.push(row);
+                if row.invalid.is_none() || attempt == MAX_ATTEMPTS {
+                    rows.push(row);
+                    break;
+                }
             }
         }
         Ok(())
@@ -196,12 +206,18 @@ impl Trial<'_> {
         let mut peer = self.start(settings)?;
         let flood = flood::Flood { site, capacity, factor, seconds: self.bench.seconds };
         self.with_cpu_limit(&peer, site, || flood.measure(&self.client, &peer, row))?;
-        peer.check()
+        peer.check()?;
+        drop(peer);
+        let after = self.capacity(site)?;
+        if after.max(capacity) > MAX_CAPACITY_CHANGE * after.min(capacity) {
+            row.invalid = Some(format!("the machine's speed changed: {after:.0}/s afterwards"));
+        }
+        Ok(())
     }
 
     /// Measures handshakes per second in a closed loop, on an instance without limits or relays.
     ///
-    /// A start-up or another process can only lower a result, so the best of three counts.
+    /// A start-up or another process can only lower a result, so the better of two counts.
     fn capacity(&self, site: Site) -> Result<f64, Error> {
         let directory = tempfile::tempdir_in(self.settings.scratch)?;
         let scratch = directory.path();
@@ -214,9 +230,9 @@ impl Trial<'_> {
         let offer =
             |limit| self.client.offer(&peer, site, &format!("{limit} --concurrency {concurrency}"));
         offer("--count 8")?.finish(&peer)?;
-        (0..3).try_fold(0.0, |best: f64, _| {
+        (0..2).try_fold(0.0, |best: f64, _| {
             let load =
-                self.with_cpu_limit(&peer, site, || offer("--duration 1500ms")?.finish(&peer))?;
+                self.with_cpu_limit(&peer, site, || offer("--duration 1s")?.finish(&peer))?;
             Ok(best.max(load.completed / load.seconds))
         })
     }
