@@ -608,6 +608,10 @@ fn update_health(upstream: &ServerGroup, pool: &Pool, failure: &ForwardError, ha
     }
     let health = &pool.endpoint().health;
     health.set_reason(failure);
+    // A scanner must not move the visitors to a backup.
+    if is_deliberate_drop(pool, failure) && upstream.members.iter().any(|it| it.is_backup) {
+        return health.suspect();
+    }
     let ejected = if failure.is_dropped() { health.dropped() } else { health.failed() };
     if let Some(time) = ejected.filter(|_| has_others) {
         let server = &pool.server().url;

@@ -198,12 +198,22 @@ impl Health {
     /// Like [`Self::failed`], for a server that closed the connection instead of responding. That
     /// may be deliberate, as with nginx's `return 444`, so it is reported only if a probe fails.
     pub(super) fn dropped(&self) -> Option<Duration> {
+        self.note_drop();
+        self.count_failure()
+    }
+
+    /// Like [`Self::dropped`], but only causes a probe, and never ejects.
+    pub(super) fn suspect(&self) {
+        self.note_drop();
+        self.failures.fetch_max(1, Relaxed);
+    }
+
+    fn note_drop(&self) {
         if self.failures.load(Relaxed) == 0 {
             self.is_confirmed.store(true, Relaxed);
             self.may_be_deliberate.store(true, Relaxed);
         }
         self.has_dropped.store(true, Relaxed);
-        self.count_failure()
     }
 
     /// Records that a failure counts as a fault, so that no probe shortens the ejection.

@@ -96,6 +96,11 @@ fn a_server_that_drops_what_another_serves_is_named() {
     proxy.curl("/crash?[1-100]", &[]);
     await_report(&proxy, &format!("{bad} of a"));
 
+    // Drops move no visitor to a backup.
+    let backup = format!("failures = 1\nbackup = ['http://{}']", good.address);
+    let proxy = PlainProxy::start(directory.path(), &text.replace("failures = 0", &backup));
+    assert_eq!(proxy.curl("/{crash,a,crash,b}", &[]).matches("404 Not Found").count(), 2);
+
     // A POST is not retried, so its server stays ejected although it passes the probe.
     let [other] = address::free();
     let probes = serve(TcpListener::bind(other).unwrap(), "POST");
