@@ -55,7 +55,7 @@ struct Transfer {
     is_released: watch::Sender<bool>,
 }
 
-struct Messages(mpsc::Receiver<Bytes>);
+pub(crate) struct Messages(pub(crate) mpsc::Receiver<Frame<Bytes>>);
 
 impl Body for Messages {
     type Data = Bytes;
@@ -65,7 +65,7 @@ impl Body for Messages {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        self.0.poll_recv(cx).map(|data| data.map(Frame::data).map(Ok))
+        self.0.poll_recv(cx).map(|frame| frame.map(Ok))
     }
 }
 
@@ -85,7 +85,7 @@ impl Transfer {
         tokio::spawn(async move {
             for index in 0..count {
                 let start = index * len % PERIOD;
-                sender.send(this.pattern.slice(start..start + len)).await.unwrap();
+                sender.send(Frame::data(this.pattern.slice(start..start + len))).await.unwrap();
                 this.sent.fetch_add(1, Relaxed);
                 if (index + 1).is_multiple_of(this.case.batch) {
                     sleep(Duration::from_millis(2)).await;
@@ -184,8 +184,8 @@ impl Transfer {
             Sender::Http2(mut sender) => sender.send_request(head.body(body).unwrap()).await,
             Sender::Http3(connection) => {
                 let mut stream = connection.begin(head).await.unwrap();
-                while let Some(data) = body.0.recv().await {
-                    stream.send_data(data).await.unwrap();
+                while let Some(frame) = body.0.recv().await {
+                    stream.send_data(frame.into_data().unwrap()).await.unwrap();
                 }
                 stream.finish().await.unwrap();
                 let response = stream.recv_response().await.unwrap();

@@ -26,6 +26,7 @@ mod otlp;
 mod passthrough;
 mod plain;
 mod policies;
+mod priorities;
 mod proxy_protocol;
 mod reloads;
 mod routing;

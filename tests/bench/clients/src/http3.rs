@@ -97,10 +97,7 @@ impl Client {
     ///
     /// If the handshake fails.
     pub async fn connect(&self, name: &str) -> Result<Connection, Error> {
-        let quic = self.handshake(name).await?;
-        let (mut driver, sender) = h3::client::new(h3_quinn::Connection::new(quic.clone())).await?;
-        tokio::spawn(async move { driver.wait_idle().await });
-        Ok(Connection { quic, sender, name: name.to_owned() })
+        Connection::new(self.handshake(name).await?, name).await
     }
 }
 
@@ -126,6 +123,17 @@ impl std::fmt::Debug for Connection {
 }
 
 impl Connection {
+    /// Starts HTTP/3 on a QUIC connection to the host `name`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the connection is closed.
+    pub async fn new(quic: quinn::Connection, name: &str) -> Result<Self, Error> {
+        let (mut driver, sender) = h3::client::new(h3_quinn::Connection::new(quic.clone())).await?;
+        tokio::spawn(async move { driver.wait_idle().await });
+        Ok(Self { quic, sender, name: name.to_owned() })
+    }
+
     /// Returns a request builder for the connection's host.
     pub fn request(&self, method: &str, path: &str) -> http::request::Builder {
         Request::builder().method(method).uri(format!("https://{}{path}", self.name))
