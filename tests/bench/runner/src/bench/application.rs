@@ -26,6 +26,9 @@ pub(super) const REQUEST_HEADERS: [&str; 14] = [
      _ga=GA1.1.1843920571.1735689600; theme=dark; consent=necessary%2Canalytics",
 ];
 
+/// Chromium adds this to a navigation over HTTP/2, but not over HTTP/1.1.
+pub(super) const PRIORITY_HEADER: &str = "priority: u=0, i";
+
 pub(super) const POST_PATH: &str = "/api/orders";
 pub(super) const POST_TYPE: &str = "application/x-www-form-urlencoded";
 pub(super) const POST_LEN: usize = 1_000;

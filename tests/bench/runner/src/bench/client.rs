@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::application::{POST_LEN, POST_PATH, POST_TYPE, REQUEST_HEADERS};
+use super::application::{POST_LEN, POST_PATH, POST_TYPE, PRIORITY_HEADER, REQUEST_HEADERS};
 use super::cores::{Cores, cpu_time};
 use super::peers::Peer;
 use super::results::{Latency, Measurement};
@@ -433,7 +433,8 @@ pub(super) fn request_arguments(scenario: &Scenario, peer: &Peer) -> Vec<String>
     let scheme = if scenario.is_plain() { "http" } else { "https" };
     let port = peer.address().port();
     let url = format!("{scheme}://{}:{port}{}", scenario.site.host(), scenario.path());
-    let headers = REQUEST_HEADERS.iter().filter(|_| scenario.is_browser());
+    let priority = scenario.http2_streams().map(|_| PRIORITY_HEADER);
+    let headers = REQUEST_HEADERS.into_iter().chain(priority).filter(|_| scenario.is_browser());
     headers.map(|header| format!("-H{header}")).chain([url]).collect()
 }
 
