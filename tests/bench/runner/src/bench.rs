@@ -25,6 +25,7 @@ mod machine;
 mod machines;
 mod memory;
 mod overload;
+mod page;
 mod peers;
 mod pkcs11;
 mod results;
@@ -73,7 +74,7 @@ pub(crate) struct Bench {
     #[arg(value_enum, default_value_t = Benchmark::Handshakes)]
     benchmark: Benchmark,
     /// Number of measurements of each server; 15 for the comparisons of throughput, 12 for
-    /// `streams`. `traffic` has 7, and splits them into shorter ones.
+    /// `streams`, 3 for `page`. `traffic` has 7, and splits them into shorter ones.
     #[arg(
         long,
         value_name = "N",
@@ -81,6 +82,7 @@ pub(crate) struct Bench {
         default_value_ifs = COMPARISONS.map(|name| ("benchmark", name, "15")),
         default_value_if("benchmark", "streams", "12"),
         default_value_if("benchmark", "traffic", "7"),
+        default_value_if("benchmark", "page", "3"),
         value_parser = clap::value_parser!(u16).range(1..=100)
     )]
     rounds: u16,
@@ -97,7 +99,8 @@ pub(crate) struct Bench {
         value_parser = clap::value_parser!(u16).range(1..=600)
     )]
     seconds: u16,
-    /// Concurrent handshakes, signatures or `kms` requests; 64 by default.
+    /// Concurrent handshakes, signatures or `kms` requests; 64 by default. Also the browsers of
+    /// `page`.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     concurrency: Option<u16>,
     /// Maximum number of keys for `scale` and of sites for `sites` (1,000,000 by default); number
@@ -172,6 +175,9 @@ enum Benchmark {
     /// Goodput at up to five times the capacity, compared with nginx and HAProxy; bursts; slow and
     /// distant engines.
     Overload,
+    /// Page loads by a real browser on slow, typical and lossy links, compared with nginx, HAProxy
+    /// and Caddy. Needs root.
+    Page,
     /// Signatures through an engine's socket, compared with aws-lc-rs in process.
     Engine,
     /// Signatures through the PKCS#11 library, from programs and from nginx, compared with SoftHSM;
@@ -208,7 +214,7 @@ enum Benchmark {
     /// with nginx on the same token.
     Device,
     /// Everything except files, streams, http3, overload, instructions, routes, machines, kms,
-    /// device, memory, traffic and latency.
+    /// device, memory, page, traffic and latency.
     All,
 }
 
@@ -231,6 +237,7 @@ impl Benchmark {
             Self::All => all_scenarios().collect(),
             Self::Tail
             | Self::Overload
+            | Self::Page
             | Self::Engine
             | Self::Pkcs11
             | Self::Scale
@@ -250,14 +257,15 @@ impl Benchmark {
     /// Returns the scenarios with these names, or all scenarios.
     fn select_scenarios(self, names: &[String]) -> Result<Vec<&'static Scenario>, Error> {
         // These select among their own operations.
-        if matches!(self, Self::Instructions | Self::Memory | Self::Overload) {
+        if matches!(self, Self::Instructions | Self::Memory | Self::Overload | Self::Page) {
             return Ok(Vec::new());
         }
         select(self.scenarios().into_iter().map(|it| (it.name, it)).collect(), names)
     }
 
     fn supports_baseline(self) -> bool {
-        matches!(self, Self::Traffic | Self::Instructions) || COMPARISONS.contains(&&*self.name())
+        matches!(self, Self::Traffic | Self::Instructions | Self::Page)
+            || COMPARISONS.contains(&&*self.name())
     }
 
     /// The programs that are measured, and the tools that measure them.
@@ -267,6 +275,7 @@ impl Benchmark {
             Self::Pkcs11 => {
                 &["hsm-engine", "hsm-cli", "hsm-loadtest", "hsm-bench-signatures", "hsm-pkcs11"]
             }
+            Self::Page => &["hsm-proxy", "hsm-engine", "hsm-cli"],
             Self::Sites => &["hsm-proxy", "hsm-engine", "hsm-loadtest", "hsm-bench-signatures"],
             Self::Abuse | Self::Idle | Self::Memory => {
                 &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-bench-clients"]
@@ -378,7 +387,8 @@ impl Bench {
         let scenarios = self.benchmark.select_scenarios(&self.scenario)?;
         if self.baseline.is_some() && !self.benchmark.supports_baseline() {
             let others = COMPARISONS.join(", ");
-            let message = format!("--baseline is only for: traffic, instructions, {others}\n");
+            let message =
+                format!("--baseline is only for: traffic, instructions, page, {others}\n");
             clap::Error::raw(ErrorKind::ArgumentConflict, message).exit();
         }
         let cores = Cores::choose()?;
@@ -414,6 +424,7 @@ impl Bench {
         let start = CpuTimes::now();
         let result = match self.benchmark {
             Benchmark::Overload => overload::run(self, &programs, root, &cores),
+            Benchmark::Page => page::run(self, &programs, &workspace, &cores),
             Benchmark::Streams => streams::run(self, &scenarios, &programs, root, &cores),
             Benchmark::Traffic => traffic::run(self, &scenarios, &programs, root, &cores),
             Benchmark::Latency => latency::run(self, &scenarios, &programs, &cores),

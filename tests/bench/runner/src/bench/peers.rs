@@ -1,5 +1,6 @@
 //! The servers that are compared, and how each is started and configured.
 
+mod caddy;
 mod device;
 mod haproxy;
 mod in_process;
@@ -8,11 +9,12 @@ mod ours;
 mod stunnel;
 mod token;
 
-use std::net::{SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use hsm_hosts::address;
 use hsm_hosts::tool::find;
 use rustix::process::Pid;
 use serde::Serialize;
@@ -67,6 +69,7 @@ pub(crate) enum Kind {
     /// The program of `--haproxy`. Its goals are meant for version 3 with AWS-LC.
     GivenHaproxy,
     Stunnel,
+    Caddy,
 }
 
 /// The service that a server offers to clients.
@@ -130,6 +133,7 @@ impl<'a> Testbed<'a> {
             upstream,
             cores,
             service: Service::Https,
+            ip: Ipv4Addr::LOCALHOST,
             many_idle_connections: false,
             http3: false,
             on_all_cores: false,
@@ -154,6 +158,8 @@ pub(crate) struct Settings<'a> {
     pub(crate) upstream: &'a Upstream,
     pub(crate) cores: &'a Cores,
     pub(crate) service: Service,
+    /// The address on which this proxy, nginx, HAProxy and Caddy listen.
+    pub(crate) ip: Ipv4Addr,
     /// Whether to allow thousands of connections that are idle for up to an hour.
     pub(crate) many_idle_connections: bool,
     /// Whether this proxy and the given HAProxy serve HTTP/3, too.
@@ -180,6 +186,10 @@ pub(crate) struct Settings<'a> {
 }
 
 impl Settings<'_> {
+    fn reserve_address(&self) -> Result<SocketAddr, Error> {
+        Ok((self.ip, address::reserve()?.port()).into())
+    }
+
     /// Returns the length of a listen queue that holds a quarter of a second of admitted work.
     fn limited_backlog(&self) -> Option<u32> {
         self.admitted_rate.map(|rate| rate.div_ceil(4))
@@ -241,6 +251,10 @@ impl Peer {
         }
         let program = find("haproxy").ok_or(Error::MissingTool("haproxy"))?;
         haproxy::start(&program, Kind::Haproxy, settings)
+    }
+
+    pub(crate) fn caddy(settings: &Settings<'_>, program: &Path) -> Result<Self, Error> {
+        caddy::start(program, settings)
     }
 
     /// hsm-proxy and its engines.
@@ -394,6 +408,7 @@ impl Kind {
             Self::Library => "nginx, key in hsm-engine",
             Self::Haproxy => "HAProxy, key in a file",
             Self::GivenHaproxy => "HAProxy of --haproxy",
+            Self::Caddy => "Caddy, key in a file",
             Self::Stunnel => "stunnel, key in a file",
         }
     }

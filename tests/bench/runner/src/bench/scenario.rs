@@ -200,6 +200,7 @@ impl Scenario {
             | Kind::Nginx
             | Kind::Haproxy
             | Kind::GivenHaproxy
+            | Kind::Caddy
             | Kind::Stunnel => true,
             Kind::InProcess => self.site == Site::P256,
             Kind::Softhsm => {

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -17,6 +17,9 @@ use xtask::process::Server;
 /// Length of `/large`: 100 MB.
 const LARGE_BODY_LEN: u64 = 100_000_000;
 
+const PAGE_TYPES: &str = "text/html html; text/css css; text/javascript js; image/gif gif; \
+    application/octet-stream bin;";
+
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The upstream server. Dropping this stops it.
@@ -29,7 +32,7 @@ impl Upstream {
     pub(crate) fn start(scratch: &Path, cores: &Cores) -> Result<Self, Error> {
         let nginx = find("nginx").ok_or(Error::MissingTool("nginx"))?;
         let address = address::reserve()?;
-        let directory = scratch.join("origin");
+        let directory = root(scratch);
         std::fs::create_dir(&directory).map_err(Error::file(&directory))?;
         let large = directory.join("large");
         std::fs::File::create(&large)
@@ -46,6 +49,7 @@ impl Upstream {
              uwsgi_temp_path uwsgi; scgi_temp_path scgi;\n\
              server {{ listen {address} backlog=4096; location = /status {{ stub_status; }}\n\
              {application}location = /small {{ return 200 \"hello\"; }}\n\
+             location /page/ {{ types {{ {PAGE_TYPES} }} }}\n\
              location = / {{ return 200 \"hello\"; }} root {root}; }}\n}}\n",
             application = application::create(&directory)?,
             root = directory.display(),
@@ -78,4 +82,9 @@ impl Upstream {
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
+}
+
+/// Returns the directory whose files the upstream serves.
+pub(super) fn root(scratch: &Path) -> PathBuf {
+    scratch.join("origin")
 }

@@ -5,8 +5,6 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::Command;
 
-use hsm_hosts::address;
-
 use super::{
     Kind, Peer, Program, Service, Settings, configure_post_quantum, create_directory, write,
 };
@@ -40,7 +38,7 @@ pub(super) fn start(program: &Path, kind: Kind, settings: &Settings<'_>) -> Resu
         settings,
         if kind == Kind::Haproxy { "haproxy" } else { "given-haproxy" },
     )?;
-    let address = address::reserve()?;
+    let address = settings.reserve_address()?;
     let config = directory.join("haproxy.cfg");
     let ring =
         if settings.json_log { start_log_ring(settings, &directory)? } else { String::new() };

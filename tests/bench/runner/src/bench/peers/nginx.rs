@@ -4,8 +4,6 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 
-use hsm_hosts::address;
-
 use super::token::Token;
 use super::{
     Kind, Peer, Program, Service, Settings, configure_post_quantum, create_directory, write,
@@ -67,7 +65,7 @@ pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Resu
         Keys::Token(Kind::Softhsm, _) => (Kind::Softhsm, "nginx-softhsm"),
         Keys::Token(kind, _) => (*kind, "nginx-library"),
     };
-    let address = address::reserve()?;
+    let address = settings.reserve_address()?;
     let directory = create_directory(settings, &format!("{name}-{}", settings.nginx_workers))?;
     let config = directory.join("nginx.conf");
     // If root starts nginx, its workers run as nobody, who can't read the scratch directory.

@@ -41,7 +41,7 @@ pub(super) fn start_proxy(
     cluster: &Cluster,
     mut programs: Vec<Program>,
 ) -> Result<Peer, Error> {
-    let address = address::reserve()?;
+    let address = settings.reserve_address()?;
     let config = directory.join("hsm-proxy.toml");
     let admin = address::reserve()?;
     write(&directory.join(ADMIN_ADDRESS_FILE), &admin.to_string())?;
