@@ -53,7 +53,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use http::Response;
-use http::header::HOST;
+use http::header::{AUTHORIZATION, COOKIE, HOST};
 use http::uri::PathAndQuery;
 use hyper::client::conn::http1::Builder as Http1Builder;
 use tokio::time::Instant;
@@ -337,6 +337,7 @@ impl Upstreams {
             outgoing.write_forwarded();
         }
         let headers = outgoing.request.headers();
+        let has_session = headers.keys().any(|name| name == COOKIE || name == AUTHORIZATION);
         let by_cookie = upstream.sticky(headers);
         let login = self.authenticated_server(&group, client);
         let affinity = Affinity {
@@ -436,7 +437,12 @@ impl Upstreams {
                 let has_waited = tried.restart_deadline.is_some();
                 let is_routine = endpoint.is_standby() || endpoint.is_gone() || has_waited;
                 let path = path.as_ref();
-                let is_deliberate = is_deliberate_drop(pool, &error.failure);
+                let mut is_deliberate = is_deliberate_drop(pool, &error.failure);
+                // Scanners have no session, so this is a handler that crashes.
+                if is_deliberate && has_session && step != Step::Resend {
+                    is_deliberate = false;
+                    endpoint.error_rate.failed(&error.failure);
+                }
                 if let Some(record) = record {
                     record.is_deliberate_drop.set(is_deliberate);
                 }
@@ -456,7 +462,7 @@ impl Upstreams {
                     _ => record_failure(upstream, pool, &error.failure, path, addresses > 1),
                 }
                 // Without a retry, nothing would expose a server that crashes on POST requests.
-                if is_deliberate
+                if error.failure.is_dropped()
                     && step == Step::Stop
                     && group.has_alternative(upstream, &tried)
                     && upstream.members.iter().all(|it| !it.is_backup)

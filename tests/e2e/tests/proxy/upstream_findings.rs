@@ -63,6 +63,10 @@ fn repaired_servers_need_no_visitor_and_scanners_raise_no_finding() {
     }
     answers[0].recv_timeout(wait::DEFAULT_TIMEOUT).unwrap();
     assert!(report(&proxy, "/readyz").contains(OK));
+
+    proxy.curl("/xmlrpc.php?[1-60]", &["-H", "Host: a.test", "-H", "Cookie: session=1"]);
+    await_report(&proxy, "most of its recent requests failed");
+    assert!(report(&proxy, "/metrics").contains("failure\"} 66\n"));
 }
 
 #[test]
