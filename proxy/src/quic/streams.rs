@@ -241,6 +241,12 @@ impl SendStream {
         })
     }
 
+    /// Sets the priority of its data. Higher values go first, and the default is 0.
+    pub(crate) fn set_priority(&mut self, priority: i32) {
+        let mut transport = self.connection.0.borrow_mut();
+        let _is_closed = transport.connection.send_stream(self.id).set_priority(priority);
+    }
+
     /// Marks the end of the stream.
     pub(crate) fn finish(&mut self) {
         let mut transport = self.connection.0.borrow_mut();

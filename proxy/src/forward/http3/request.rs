@@ -92,6 +92,7 @@ impl Responder {
         // The headers keep the buffer alive that they were read into.
         drop(head);
         let Some(body) = body else { return Ok(()) };
+        writer.stream.set_priority(body.sender.quic_priority());
         writer.stall.extend_limit(body.inner.stall_timeout());
         while !body.is_end_stream() {
             let next = poll_fn(|cx| {

@@ -148,6 +148,13 @@ impl Sender {
         Self { order, id, class, expiry: None, is_queued: false }
     }
 
+    /// Returns the priority in quinn of the data that it has released. That orders retransmissions.
+    /// It starves no stream, because each turn waits until quinn has sent as much as the last one.
+    pub(in crate::forward) fn quic_priority(&self) -> i32 {
+        let Class::Ordered(Priority { urgency, is_incremental }) = self.class else { return 0 };
+        -2 * i32::from(urgency) - i32::from(is_incremental)
+    }
+
     /// Returns how many bytes it may send now.
     pub(super) fn credit(&self) -> usize {
         let state = self.order.0.borrow();
