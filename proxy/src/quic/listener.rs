@@ -18,6 +18,7 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use zeroize::Zeroizing;
 
+use super::congestion;
 use super::ids::{self, IdGenerator};
 use super::port::Port;
 use super::socket::{Datagram, Registration, Socket};
@@ -62,6 +63,7 @@ pub(crate) fn transport_settings(limits: &Limits, timeouts: &Timeouts) -> Arc<Tr
     mtu_discovery.minimum_change(MIN_MTU_STEP);
     let mut settings = TransportConfig::default();
     settings
+        .congestion_controller_factory(Arc::new(congestion::Factory))
         .mtu_discovery_config(Some(mtu_discovery))
         .max_concurrent_bidi_streams(limits.http2_streams.into())
         .max_concurrent_uni_streams(MAX_UNI_STREAMS.into())
