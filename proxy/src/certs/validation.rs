@@ -14,7 +14,7 @@ use time::OffsetDateTime;
 use webpki::{ALL_VERIFICATION_ALGS, EndEntityCert, Error, KeyUsage, VerifiedPath};
 use x509_parser::asn1_rs::{Any, FromDer};
 use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::{X509Certificate, X509Name};
+use x509_parser::prelude::{AttributeTypeAndValue, X509Certificate, X509Name};
 
 use crate::certs::chain::{own_roots, parse};
 use crate::certs::health::{is_issued_by, is_public, linked, missing_issuer};
@@ -326,9 +326,16 @@ fn is_other_ca(
         let stem =
             |name: &X509Name<'_>| name.to_string().replace(|it: char| !it.is_alphabetic(), "");
         let mut intermediates = old.iter().skip(1).filter(|it| !is_issued_by(it, it));
+        let names_root = |name: &str| {
+            name.split(|it: char| !it.is_alphabetic()).any(|it| it.eq_ignore_ascii_case("root"))
+        };
         let has_lost_all = others.is_empty()
             && intermediates.clone().next().is_some()
-            && !stem(top.issuer()).to_lowercase().contains("root");
+            && !top
+                .issuer()
+                .iter_common_name()
+                .flat_map(AttributeTypeAndValue::as_str)
+                .any(names_root);
         // A public CA never issues from its root.
         !is_public(top)
             && !has_lost_all
