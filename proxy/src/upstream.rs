@@ -337,7 +337,7 @@ impl Upstreams {
             outgoing.write_forwarded();
         }
         let headers = outgoing.request.headers();
-        let has_session = headers.keys().any(|name| name == COOKIE || name == AUTHORIZATION);
+        let has_session = headers.contains_key(COOKIE) || headers.contains_key(AUTHORIZATION);
         let by_cookie = upstream.sticky(headers);
         let login = self.authenticated_server(&group, client);
         let affinity = Affinity {
@@ -437,14 +437,13 @@ impl Upstreams {
                 let has_waited = tried.restart_deadline.is_some();
                 let is_routine = endpoint.is_standby() || endpoint.is_gone() || has_waited;
                 let path = path.as_ref();
-                let mut is_deliberate = is_deliberate_drop(pool, &error.failure);
+                let is_deliberate = is_deliberate_drop(pool, &error.failure);
                 // Scanners have no session, so this is a handler that crashes.
                 if is_deliberate && has_session && step != Step::Resend {
-                    is_deliberate = false;
                     endpoint.error_rate.failed(&error.failure);
                 }
                 if let Some(record) = record {
-                    record.is_deliberate_drop.set(is_deliberate);
+                    record.is_deliberate_drop.set(is_deliberate && !has_session);
                 }
                 match (step, error.response.take()) {
                     (Step::Stop, Some(response)) => {
@@ -462,7 +461,7 @@ impl Upstreams {
                     _ => record_failure(upstream, pool, &error.failure, path, addresses > 1),
                 }
                 // Without a retry, nothing would expose a server that crashes on POST requests.
-                if error.failure.is_dropped()
+                if is_deliberate
                     && step == Step::Stop
                     && group.has_alternative(upstream, &tried)
                     && upstream.members.iter().all(|it| !it.is_backup)
@@ -494,7 +493,9 @@ impl Upstreams {
                 && !upstream.members[index].is_backup
             {
                 other.endpoint().health.blame();
-                other.endpoint().error_rate.failed(&last_error);
+                if !has_session {
+                    other.endpoint().error_rate.failed(&last_error);
+                }
             }
             let is_error = || status.is_server_error() || send::is_listed(pool, status);
             let cookie = match tried.session {
