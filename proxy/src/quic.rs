@@ -4,6 +4,7 @@
 //! Each connection has a `quinn_proto::Endpoint` of its own. So the calls that may sign touch
 //! nothing that another connection needs, and can be suspended in a fiber.
 
+mod congestion;
 mod delivery;
 mod ids;
 mod listener;

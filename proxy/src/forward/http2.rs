@@ -150,7 +150,13 @@ impl Http2 {
 
     /// Sends what h2 has written, and starts the next turn when little of it is left.
     fn send(&mut self, cx: &mut Context<'_>) -> std::io::Result<()> {
-        if self.io.send_frames(cx)?.is_ready()
+        let is_flushed = self.io.send_frames(cx)?.is_ready();
+        // Turns cost system calls, and gain nothing while a fast link accepts everything.
+        if self.unsent.is_fast {
+            self.unsent.is_fast = is_flushed;
+            self.order.set_free_credit(if is_flushed { usize::MAX } else { 0 });
+        }
+        if is_flushed
             && self.order.needs_turn(cx)
             && let Poll::Ready(quantum) = self.unsent.poll_quantum(cx, self.io.inner().tcp())?
         {

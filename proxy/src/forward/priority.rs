@@ -32,9 +32,9 @@ impl Priority {
 
     /// Returns the priority of a request, if it has one. The first one enables `order`.
     pub(super) fn from_request(headers: &HeaderMap, order: &SendOrder) -> Option<Self> {
-        if headers.contains_key(&PRIORITY) {
+        if let Some(priority) = Self::DEFAULT.merge(headers) {
             order.enable();
-            return Some(Self::DEFAULT.merge(headers));
+            return Some(priority);
         }
         // Browsers omit the header if it has the default value, as for deferred scripts.
         (order.is_enabled() && headers.contains_key("sec-fetch-dest")).then_some(Self::DEFAULT)
@@ -50,11 +50,12 @@ impl Priority {
         {
             self.urgency = Self::DEFAULT.urgency;
         }
-        self.merge(headers)
+        self.merge(headers).unwrap_or(self)
     }
 
-    /// Applies the parameters in `headers`. Unknown and invalid ones are ignored (section 4).
-    fn merge(mut self, headers: &HeaderMap) -> Self {
+    /// Applies the header, if there is one. Invalid parameters are ignored (section 4).
+    fn merge(mut self, headers: &HeaderMap) -> Option<Self> {
+        let mut merged = None;
         for value in headers.get_all(&PRIORITY) {
             for member in value.as_bytes().split(|&byte| byte == b',') {
                 match member.trim_ascii().split(|&byte| byte == b';').next() {
@@ -64,8 +65,9 @@ impl Priority {
                     _ => {}
                 }
             }
+            merged = Some(self);
         }
-        self
+        merged
     }
 }
 
@@ -88,7 +90,7 @@ mod tests {
             ("u=-1, u=10, U=1, u, ,ix", 3, false),
         ] {
             let parsed = Priority::DEFAULT.merge(&headers("priority", value));
-            assert_eq!(parsed, Priority { urgency, is_incremental }, "{value}");
+            assert_eq!(parsed, Some(Priority { urgency, is_incremental }), "{value}");
         }
     }
 

@@ -307,7 +307,7 @@ impl ResponseBody {
         if let Source::Timed(timed) = source { Some(timed.1.timeout) } else { None }
     }
 
-    /// Returns the next frame. It may read `min_space` bytes even if the backlog is full.
+    /// Returns the next frame. It may read `min_space` bytes even if other bodies fill the buffer.
     pub(super) fn poll_next(
         &mut self,
         cx: &mut Context<'_>,
@@ -319,7 +319,12 @@ impl ResponseBody {
         }
         let limit = match backlog.as_ref().map(|backlog| backlog.poll_space(cx)) {
             Some(Poll::Ready(space)) => space,
-            Some(Poll::Pending) if let Some(space) = min_space => space,
+            Some(Poll::Pending)
+                if let Some(space) = min_space
+                    && backlog.as_ref().is_some_and(Backlog::is_below_link_capacity) =>
+            {
+                space
+            }
             Some(Poll::Pending) => {
                 // The client's delay must not count against the upstream.
                 stall.reset();

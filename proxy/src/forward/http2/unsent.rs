@@ -12,8 +12,15 @@ use tokio::net::TcpStream;
 use crate::forward::priority::quantum;
 use crate::pace::LARGE_CHUNK;
 
+/// At this many bytes per millisecond, the kernel's default queue takes 5 ms.
+const FAST_RATE: u128 = 25_000;
+
 /// The `TCP_NOTSENT_LOWAT` of a connection that uses priorities.
-pub(super) struct UnsentLimit(usize);
+pub(super) struct UnsentLimit {
+    limit: usize,
+    /// Whether the congestion window allowed [`FAST_RATE`] at the last turn.
+    pub(super) is_fast: bool,
+}
 
 impl UnsentLimit {
     /// Waits until the socket has less than one turn left to send. Returns the length of a turn.
@@ -26,10 +33,14 @@ impl UnsentLimit {
         loop {
             ready!(socket.poll_write_ready(cx))?;
             let state = tcp_send_queue::send_state(socket.as_raw_fd());
-            let quantum = state.map_or(LARGE_CHUNK, |it| quantum(it.congestion_window));
+            let slow = state
+                .ok()
+                .filter(|it| u128::from(it.congestion_window) < FAST_RATE * it.rtt.as_millis());
+            self.is_fast = slow.is_none();
+            let quantum = slow.map_or(LARGE_CHUNK, |it| quantum(it.congestion_window));
             // A socket is writable below half of the limit.
             let limit = LARGE_CHUNK.min(2 * quantum);
-            if std::mem::replace(&mut self.0, limit) != limit {
+            if std::mem::replace(&mut self.limit, limit) != limit {
                 // If this fails, the kernel only buffers more.
                 let _ = SockRef::from(socket).set_tcp_notsent_lowat(limit as u32);
             }
@@ -42,7 +53,7 @@ impl UnsentLimit {
 
 impl Default for UnsentLimit {
     fn default() -> Self {
-        Self(LARGE_CHUNK)
+        Self { limit: LARGE_CHUNK, is_fast: false }
     }
 }
 

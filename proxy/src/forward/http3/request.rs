@@ -92,7 +92,6 @@ impl Responder {
         // The headers keep the buffer alive that they were read into.
         drop(head);
         let Some(body) = body else { return Ok(()) };
-        writer.stream.set_priority(body.sender.quic_priority());
         writer.stall.extend_limit(body.inner.stall_timeout());
         while !body.is_end_stream() {
             let next = poll_fn(|cx| {
@@ -115,6 +114,7 @@ impl Responder {
             });
             match next.await?.map(|frame| frame.into_data().map_err(Frame::into_trailers)) {
                 Some(Ok(data)) if !data.is_empty() => {
+                    writer.stream.set_priority(body.sender.quic_priority());
                     let mut write = pin!(writer.data(data, body.inner.backlog()));
                     poll_fn(|cx| {
                         let written = write.as_mut().poll(cx);

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use http::HeaderMap;
 use hyper::body::{Body, Frame};
 
-use super::Priority;
 use super::order::{Class, SendOrder, Sender};
+use super::{PRIORITY, Priority};
 use crate::forward::buffering::response::is_allowed as may_be_buffered;
 use crate::forward::response_body::ResponseBody;
 use crate::http::body::{Backlog, BodyError};
@@ -40,6 +40,7 @@ pub(in crate::forward) struct ScheduledBody {
 
 impl ScheduledBody {
     /// Wraps the body of the stream `id`, given the response's headers and the request's priority.
+    #[inline]
     pub(in crate::forward) fn new(
         inner: ResponseBody,
         headers: &HeaderMap,
@@ -47,13 +48,7 @@ impl ScheduledBody {
         order: SendOrder,
         id: u64,
     ) -> Self {
-        let may_wait =
-            || may_be_buffered(headers) && inner.timeout().is_none_or(|it| it > SHORT_TIMEOUT);
-        let class = match priority.map(|it| it.with_response(headers)) {
-            None => Class::Unordered,
-            Some(it) if may_wait() => Class::Ordered(it),
-            Some(it) => Class::TimeCritical(it),
-        };
+        let class = priority.map_or(Class::Unordered, |it| classify(it, &inner, headers));
         let sender = Sender::new(order, id, class);
         Self { inner, sender, chunks: VecDeque::new(), end: None, is_read: false, has_paused: true }
     }
@@ -66,7 +61,8 @@ impl ScheduledBody {
     fn poll_scheduled(&mut self, cx: &mut Context<'_>) -> Poll<Item> {
         let credit = self.sender.credit();
         // Waiting responses fill the connection's backlog, which must not limit the one that sends.
-        let min_space = (credit > 0).then(|| credit.clamp(MIN_CHUNK, SMALL_CHUNK));
+        let min_space =
+            (credit > 0 && self.sender.is_queued()).then(|| credit.clamp(MIN_CHUNK, SMALL_CHUNK));
         while !self.is_read && (credit == 0 || self.chunks.is_empty()) {
             let Poll::Ready(item) = self.poll_inner(cx, min_space) else { break };
             match item {
@@ -87,6 +83,12 @@ impl ScheduledBody {
         let Some(mut chunk) = self.chunks.pop_front() else {
             if self.is_read {
                 self.sender.leave();
+                if matches!(self.end.as_deref(), Some(Err(_))) && !self.has_paused {
+                    // The error resets the stream, so let the connection send the last data first.
+                    self.has_paused = true;
+                    cx.waker().wake_by_ref();
+                    return Poll::Pending;
+                }
                 return Poll::Ready(self.end.take().map(|end| *end));
             }
             self.has_paused = credit > 0 || !self.inner.backlog().is_some_and(Backlog::is_full);
@@ -140,5 +142,17 @@ impl Body for ScheduledBody {
 
     fn is_end_stream(&self) -> bool {
         self.chunks.is_empty() && self.end.is_none() && self.is_read
+    }
+}
+
+fn classify(priority: Priority, body: &ResponseBody, headers: &HeaderMap) -> Class {
+    // A small body is neither a download nor a stream. A search costs less than the lookups.
+    let is_plain = body.backlog().is_none() && headers.keys().all(|name| *name != PRIORITY);
+    let priority = if is_plain { priority } else { priority.with_response(headers) };
+    let is_stream = !is_plain && !may_be_buffered(headers);
+    if is_stream || body.timeout().is_some_and(|it| it <= SHORT_TIMEOUT) {
+        Class::TimeCritical(priority)
+    } else {
+        Class::Ordered(priority)
     }
 }

@@ -28,6 +28,9 @@ const MIN_QUANTUM: usize = 8 * 1024;
 /// The bytes of [messages](Sender::take_message) that may be sent during one turn.
 const MESSAGE_CREDIT: usize = 4 * 1024;
 
+/// The length of an epoch of [`Sender::quic_priority`].
+const EPOCH_TURNS: u64 = 32;
+
 /// Returns the length of a turn. It delays an urgent response by a quarter of a round trip.
 pub(in crate::forward) fn quantum(congestion_window: u64) -> usize {
     let bytes = (congestion_window / 4).min(LARGE_CHUNK as u64) as usize;
@@ -92,6 +95,14 @@ impl SendOrder {
         state.credit == 0 && !state.queue.is_empty()
     }
 
+    /// Sets how much the responses may send as they come, unless some are already taking turns.
+    pub(in crate::forward) fn set_free_credit(&self, credit: usize) {
+        let mut state = self.0.borrow_mut();
+        if state.queue.is_empty() {
+            state.credit = credit;
+        }
+    }
+
     /// Starts a turn of `quantum` bytes. Call this when the transport is about to run out of data.
     pub(in crate::forward) fn start_turn(&self, quantum: usize) {
         let mut state = self.0.borrow_mut();
@@ -148,11 +159,15 @@ impl Sender {
         Self { order, id, class, expiry: None, is_queued: false }
     }
 
-    /// Returns the priority in quinn of the data that it has released. That orders retransmissions.
-    /// It starves no stream, because each turn waits until quinn has sent as much as the last one.
+    /// Returns the priority in quinn of its latest data, which orders retransmissions.
+    /// All priorities fall with each epoch, so that quinn starves no older data.
     pub(in crate::forward) fn quic_priority(&self) -> i32 {
-        let Class::Ordered(Priority { urgency, is_incremental }) = self.class else { return 0 };
-        -2 * i32::from(urgency) - i32::from(is_incremental)
+        let level = match self.class {
+            Class::Ordered(it) => 2 * it.urgency + u8::from(it.is_incremental),
+            Class::Unordered | Class::TimeCritical(_) => 0,
+        };
+        let epoch = self.order.0.borrow().turns / EPOCH_TURNS;
+        -i32::try_from(16 * epoch + u64::from(level)).unwrap_or(i32::MAX)
     }
 
     /// Returns how many bytes it may send now.

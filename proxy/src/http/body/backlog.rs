@@ -9,7 +9,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use hyper::body::SizeHint;
 
-use crate::pace::{MIN_CHUNK, Pace, SMALL_CHUNK};
+use crate::pace::{LARGE_CHUNK, MIN_CHUNK, Pace, SMALL_CHUNK};
 
 /// The bytes that the streams of a fast connection share.
 const FAST_CAPACITY: usize = 1 << 20;
@@ -96,6 +96,12 @@ impl Backlog {
     /// Whether the body waits for its receiver.
     pub(crate) fn is_full(&self) -> bool {
         lock(&self.0).reader.is_some()
+    }
+
+    /// Whether the body holds less than it needs to fill the link by itself.
+    pub(crate) fn is_below_link_capacity(&self) -> bool {
+        let unsent = lock(&self.0);
+        unsent.bytes < lock(&unsent.buffer.0).min_capacity.max(LARGE_CHUNK)
     }
 
     /// Raises the capacity of a connection that keeps its chunks until they are acknowledged.

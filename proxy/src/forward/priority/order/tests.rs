@@ -72,3 +72,12 @@ fn messages_are_limited_in_each_turn() {
         assert!(!senders[0].take_message(1));
     }
 }
+
+#[test]
+fn in_quinn_old_data_goes_before_urgent_data() {
+    let (order, senders) = connection(&[ordered(0, false), ordered(7, true)]);
+    let old = senders[1].quic_priority();
+    assert!(senders[0].quic_priority() > old);
+    shares(&order, &senders);
+    assert!(senders[0].quic_priority() < old);
+}
