@@ -1,6 +1,7 @@
 //! Measures servers that are offered more handshakes than they can serve, and the choice between a
 //! fast and a slow engine. Each row is one load on one newly started server.
 
+mod core_speed;
 mod flood;
 mod patient;
 mod row;
@@ -51,10 +52,6 @@ const PATIENT: &str = "patient";
 /// would lack the CPU time and the ports for an overload.
 const BUSY_THREADS: usize = 5;
 
-/// The largest ratio of the capacities before and after a flood. The speed of a virtual core can
-/// change by a factor of two within seconds, without any steal time.
-const MAX_CAPACITY_CHANGE: f64 = 1.15;
-
 /// How often an invalid row is measured. A row that misses its goal is not repeated.
 const MAX_ATTEMPTS: usize = 4;
 
@@ -86,6 +83,7 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     }
     let mut testbed = Testbed::new(programs, cores)?;
     testbed.add_rsa4096()?;
+    std::sync::LazyLock::force(&core_speed::KEY);
     let mut rows = Vec::new();
     let outcome = named_or_all(&LOADS, &bench.scenario).try_for_each(|(load_name, load)| {
         for (server_name, server) in named_or_all(&SERVERS, &bench.scenario) {
@@ -163,7 +161,7 @@ impl Trial<'_> {
                 slow_engine::measure(&cluster, &sockets, &relay, delay, offer, row)
             }
             Load::Burst => {
-                let count = (2.0 * self.capacity(Site::Rsa4096)?).ceil();
+                let count = (2.0 * self.capacity(Site::Rsa4096)?.0).ceil();
                 let peer = self.start(settings)?;
                 let options = format!("--count {count} --concurrency {count}");
                 let report = self.client.offer(&peer, Site::Rsa4096, &options)?.report()?;
@@ -197,28 +195,24 @@ impl Trial<'_> {
         factor: f64,
         row: &mut Row,
     ) -> Result<(), Error> {
-        let capacity = self.capacity(site)?;
+        let (capacity, speed) = self.capacity(site)?;
         if let Server::Nginx { is_limited: true } | Server::Haproxy { is_limited: true } =
             self.server
         {
             settings.admitted_rate = Some(capacity as u32);
         }
         let mut peer = self.start(settings)?;
-        let flood = flood::Flood { site, capacity, factor, seconds: self.bench.seconds };
-        self.with_cpu_limit(&peer, site, || flood.measure(&self.client, &peer, row))?;
-        peer.check()?;
-        drop(peer);
-        let after = self.capacity(site)?;
-        if after.max(capacity) > MAX_CAPACITY_CHANGE * after.min(capacity) {
-            row.invalid = Some(format!("the machine's speed changed: {after:.0}/s afterwards"));
-        }
-        Ok(())
+        let flood = flood::Flood { site, capacity, speed, factor, seconds: self.bench.seconds };
+        self.with_cpu_limit(&peer, site, || {
+            flood.measure(&self.client, &peer, self.settings.cores, row)
+        })?;
+        peer.check()
     }
 
     /// Measures handshakes per second in a closed loop, on an instance without limits or relays.
     ///
-    /// A start-up or another process can only lower a result, so the better of two counts.
-    fn capacity(&self, site: Site) -> Result<f64, Error> {
+    /// Also returns the [speed of the core](core_speed) during that time.
+    fn capacity(&self, site: Site) -> Result<(f64, f64), Error> {
         let directory = tempfile::tempdir_in(self.settings.scratch)?;
         let scratch = directory.path();
         // What further workers cost on one core must count against their goodput.
@@ -229,11 +223,12 @@ impl Trial<'_> {
         let concurrency = if site == Site::P256 { 64 } else { 8 };
         let offer =
             |limit| self.client.offer(&peer, site, &format!("{limit} --concurrency {concurrency}"));
-        offer("--count 8")?.finish(&peer)?;
-        (0..2).try_fold(0.0, |best: f64, _| {
-            let load =
-                self.with_cpu_limit(&peer, site, || offer("--duration 1s")?.finish(&peer))?;
-            Ok(best.max(load.completed / load.seconds))
+        offer("--duration 1s")?.finish(&peer)?;
+        self.with_cpu_limit(&peer, site, || {
+            let load = offer("--duration 3s")?;
+            let speed = core_speed::measure(self.settings.cores, Duration::from_secs(3))?;
+            let load = load.finish(&peer)?;
+            Ok((load.completed / load.seconds, speed))
         })
     }
 

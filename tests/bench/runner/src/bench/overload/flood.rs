@@ -3,8 +3,10 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use super::core_speed;
 use super::row::Row;
 use crate::bench::client::{Client, HandshakeReport, MAX_OVERLOAD_CONCURRENCY};
+use crate::bench::cores::Cores;
 use crate::bench::goal::Goal;
 use crate::bench::peers::Peer;
 use crate::bench::scenario::Site;
@@ -30,9 +32,14 @@ const MAX_CLIENT_LAG_MS: f64 = 250.0;
 /// A higher ratio of goodput to capacity shows that the capacity was underestimated.
 const MAX_GOODPUT_RATIO: f64 = 1.25;
 
+/// Outside these changes of the core's speed, the flood is another multiple of the capacity.
+const SPEEDUP: std::ops::Range<f64> = 0.65..1.2;
+
 pub(super) struct Flood {
     pub(super) site: Site,
     pub(super) capacity: f64,
+    /// The speed of the core while `capacity` was measured.
+    pub(super) speed: f64,
     pub(super) factor: f64,
     pub(super) seconds: u16,
 }
@@ -42,9 +49,10 @@ impl Flood {
         &self,
         client: &Client<'_>,
         peer: &Peer,
+        cores: &Cores,
         row: &mut Row,
     ) -> Result<(), Error> {
-        let Self { site, capacity, factor, seconds } = *self;
+        let Self { site, capacity, speed, factor, seconds } = *self;
         let offer = |site, rate: f64| {
             let options = format!(
                 "--rate {rate:.1} --duration {seconds}s --timeout {CLIENT_TIMEOUT_MS}ms \
@@ -58,8 +66,9 @@ impl Flood {
         let flood = offer(site, factor * capacity)?;
         let start = Instant::now();
         let duration = Duration::from_secs(seconds.into());
-        // The client's threads must still be running.
-        sleep(duration.mul_f64(0.95));
+        sleep(duration * 2 / 3);
+        // The client's threads must still be running afterwards.
+        let speedup = core_speed::measure(cores, duration.mul_f64(0.3))? / speed;
         let client_cpu = 100.0 * flood.cpu_time()?.div_duration_f64(start.elapsed());
         sleep(duration.saturating_sub(start.elapsed()));
         let recovery = self.recovery_seconds(client, peer, idle_ms + NORMAL_MARGIN_MS)?;
@@ -67,8 +76,9 @@ impl Flood {
 
         let goodput = steady_goodput(&report, seconds.into());
         let abandoned = report.failures.get("timeout").copied().unwrap_or_default();
-        row.add("capacity/s", capacity);
         row.add("offered/s", factor * capacity);
+        let capacity = capacity * speedup;
+        row.add("capacity/s", capacity);
         row.add("goodput/s", goodput);
         let goal = Goal::AtLeast(if is_rsa { 80.0 } else { 60.0 });
         row.judge("goodput %", 100.0 * goodput / capacity, goal);
@@ -85,6 +95,9 @@ impl Flood {
         }
         row.add("client CPU %", client_cpu);
         row.invalid = client_problem(&report, client_cpu).or_else(|| {
+            if !SPEEDUP.contains(&speedup) {
+                return Some(format!("the core's speed changed by a factor of {speedup:.2}"));
+            }
             (goodput > MAX_GOODPUT_RATIO * capacity)
                 .then(|| "the server was faster than its measured capacity".to_owned())
         });
