@@ -300,9 +300,11 @@ fn nothing_of_an_intruder_is_in_use_after_the_recovery() {
     });
     assert!(!proxies.into_iter().any(resumes));
 
-    // The versions that were kept are disabled at once, and deleted a little later.
-    assert_eq!(report["ticket_keys"]["scheduled"].as_array().unwrap().len(), 2);
+    // The versions that were kept are disabled at once, and deleted during the command or later.
     let kept = fixture.ticket_label(4);
+    let retired = ["scheduled", "deleted"].map(|it| report["ticket_keys"][it].as_array().unwrap());
+    assert!(!retired[0].is_empty());
+    assert_eq!(retired.into_iter().flatten().filter(|key| key["label"] == kept).count(), 2);
     for key in fixture.keys() {
         let label = key.label.as_str();
         assert!(key.is_confined(), "{key:?}");
