@@ -16,7 +16,7 @@ use fixture::{End, LARGE_WINDOW, MAX_LEN, Resource, Source, Visitor};
 const KIB: usize = 1024;
 const SOURCES: [Source; 4] = [Source::Http1, Source::Http2, Source::Buffered, Source::File];
 
-/// What the client does in the middle of a response.
+/// The client's action in the middle of a response.
 #[derive(Clone, Copy, Debug)]
 enum Reader {
     Continues,

@@ -48,7 +48,7 @@ pub(super) enum Source {
     File,
 }
 
-/// What follows the data of an upstream.
+/// The end of an upstream's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     ContentLength,

@@ -176,7 +176,8 @@ fn measure(
         thread::sleep(STAGGER * position);
         let jobs = std::iter::repeat_with(|| next.fetch_add(1, Relaxed));
         let loads = jobs.take_while(|job| *job < count).map(|job| {
-            let (case, server) = (job % cells / peers.len(), job % peers.len());
+            let case = job % cells / peers.len();
+            let server = job % peers.len();
             let (page, link) = cases[case];
             Ok(((case, server), lane.load(page, link, &peers[server].1)?))
         });
