@@ -68,7 +68,7 @@ impl AcmeClient {
             }
             let mut progress = self.progress(&site).await;
             progress.merge(&cached);
-            // Another proxy may have been told to wait since.
+            // Another proxy may have received a `Retry-After` since.
             if std::mem::take(&mut has_recovered)
                 && outage.take().is_some()
                 && progress.not_before == cached.not_before
