@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::os::fd::AsRawFd;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use h2::client::{Builder, SendRequest};
 use http::header::{CONTENT_LENGTH, TE};
 use http::{Request, Response};
 use hyper::body::Body;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::body::UpstreamBody;
 use super::frames::{Observed, Peer};
@@ -36,6 +38,14 @@ const MAX_STREAM_WINDOW: u32 = 4 << 20;
 /// The window for each millisecond of the round trip. h2 returns credit late, so this is enough for
 /// about 200 Mbit/s.
 const WINDOW_PER_MILLISECOND: u128 = 40 * 1024;
+
+/// The connections of a worker that may exceed [`MIN_STREAM_WINDOW`]. Clients that don't read fill
+/// their windows, and make the proxy open further connections.
+const MAX_LARGE_WINDOWS: usize = 2;
+
+thread_local! {
+    static LARGE_WINDOWS: Arc<Semaphore> = Arc::new(Semaphore::new(MAX_LARGE_WINDOWS));
+}
 
 /// The ping interval of an HTTP/2 connection with active requests. gRPC servers close connections
 /// that are pinged more than once in five minutes (`too_many_pings`). TCP keepalive detects a dead
@@ -64,7 +74,7 @@ impl Http2Sender {
         peer: Rc<Peer>,
     ) -> Result<(Self, impl Future<Output = Result<(), h2::Error>>), h2::Error> {
         let state = stream.tcp().and_then(|it| tcp_send_queue::send_state(it.as_raw_fd()).ok());
-        let stream_window = stream_window(state.map_or(Duration::ZERO, |it| it.rtt));
+        let (stream_window, permit) = stream_window(state.map_or(Duration::ZERO, |it| it.rtt));
         // Stalled streams can't use this up, so they don't hold up the others.
         let connection_window = (sharing::MAX_STREAMS + 1) * stream_window;
         let receiver = Receiver::new(stream_window, connection_window);
@@ -85,6 +95,7 @@ impl Http2Sender {
         let mut keep_alive =
             connection.ping_pong().map(|pings| KeepAlive::new(pings, PING_INTERVAL, PING_TIMEOUT));
         let task = poll_fn(move |cx| {
+            let _held_until_closed = &permit;
             let is_idle = || Rc::strong_count(&requests.0) == 1 && !receiver.has_bodies();
             // A ping would wait behind the data that the server is receiving.
             let is_receiving = || {
@@ -171,9 +182,15 @@ impl Drop for Upload {
 
 /// Returns the window of a connection's streams. It never changes, because Tomcat and others
 /// mishandle that.
-fn stream_window(round_trip: Duration) -> u32 {
-    let window = round_trip.as_millis() * WINDOW_PER_MILLISECOND;
-    window.clamp(MIN_STREAM_WINDOW.into(), MAX_STREAM_WINDOW.into()) as u32
+fn stream_window(round_trip: Duration) -> (u32, Option<OwnedSemaphorePermit>) {
+    let window =
+        (round_trip.as_millis() * WINDOW_PER_MILLISECOND).min(MAX_STREAM_WINDOW.into()) as u32;
+    if window > MIN_STREAM_WINDOW
+        && let Ok(permit) = LARGE_WINDOWS.with(Arc::clone).try_acquire_owned()
+    {
+        return (window, Some(permit));
+    }
+    (MIN_STREAM_WINDOW, None)
 }
 
 #[cfg(test)]
@@ -181,8 +198,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_distant_upstream_gets_a_larger_window() {
-        let kibibytes = [0, 10, 80, 5000].map(|it| stream_window(Duration::from_millis(it)) >> 10);
-        assert_eq!(kibibytes, [512, 512, 3200, 4096]);
+    fn only_the_first_connections_to_distant_upstreams_get_a_larger_window() {
+        for _ in 0..2 {
+            let windows = [0, 10, 80, 5000, 80].map(|it| stream_window(Duration::from_millis(it)));
+            assert_eq!(windows.map(|it| it.0 >> 10), [512, 512, 3200, 4096, 512]);
+        }
     }
 }
