@@ -36,6 +36,7 @@ use super::{Client, exchange};
 use crate::config::Limits;
 use crate::http::http2::{DATA_FRAME_BUDGET, KeepAlive};
 use crate::http::http2_frames as frames;
+use crate::pace::MIN_CHUNK;
 use crate::peers::transport::Transport;
 use request::NewStream;
 use shared_io::SharedIo;
@@ -135,6 +136,9 @@ impl Http2 {
             && self.io.prepare_hibernation()
         {
             self.state = State::Hibernating;
+            // The link may be slower when the client returns.
+            self.unsent.is_fast = false;
+            self.order.set_free_credit(MIN_CHUNK);
         }
     }
 

@@ -49,6 +49,8 @@ struct State {
     message_credit: usize,
     /// The stream that has the turn. It is `None` only if there is no credit or the queue is empty.
     current: Option<u64>,
+    /// The credit at which the current stream passes on the rest of the turn.
+    reserve: usize,
     turns: u64,
     /// The streams that have data. The next turn belongs to the first one.
     queue: VecDeque<Entry>,
@@ -115,6 +117,10 @@ impl SendOrder {
 impl State {
     /// Wakes and returns the stream that sends next.
     fn choose(&mut self, now: Instant) -> Option<u64> {
+        // Where priorities can't shorten the wait, alternate as often as h2 does.
+        let is_shared = self.queue.len() > 1
+            && self.queue.iter().any(|it| !matches!(it.class, Class::Ordered(_)));
+        self.reserve = if is_shared { self.credit.saturating_sub(MIN_CHUNK) } else { 0 };
         let mut owner = self.queue.pop_front()?;
         let may_yield =
             matches!(owner.class, Class::Ordered(_)) && (now < owner.expiry || !owner.has_yielded);
@@ -173,7 +179,7 @@ impl Sender {
     /// Returns how many bytes it may send now.
     pub(super) fn credit(&self) -> usize {
         let state = self.order.0.borrow();
-        if state.current.is_none_or(|id| id == self.id) { state.credit } else { 0 }
+        if state.current.is_none_or(|id| id == self.id) { state.credit - state.reserve } else { 0 }
     }
 
     /// Uses up to `len` bytes of its credit, and returns their number.
@@ -184,6 +190,8 @@ impl Sender {
         if len > 0 && state.credit == 0 {
             state.current = None;
             state.connection.iter().for_each(Waker::wake_by_ref);
+        } else if len > 0 && state.credit == state.reserve {
+            state.current = state.choose(Instant::now());
         }
         len
     }
