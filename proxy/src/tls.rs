@@ -118,6 +118,7 @@ impl Tls {
             }
             tickets.ticketer_for(context)
         };
+        #[allow(clippy::mutable_key_type, reason = "client policies are hashed by their digest")]
         let mut by_policy = HashMap::<_, ByKeyKinds>::new();
         let mut by_name = HashMap::<_, ByKeyKinds>::new();
         for site in sites.iter() {

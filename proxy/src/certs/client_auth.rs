@@ -1,8 +1,10 @@
 //! Client certificate authentication.
 
+mod crl;
+mod revocation;
 mod verifier;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,22 +15,23 @@ use keycore_files::{Kind, pem_of_kind};
 use keycore_service::expiry::Expiry;
 use rustls::RootCertStore;
 use rustls::crypto::aws_lc_rs;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use time::OffsetDateTime;
-use webpki::BorrowedCertRevocationList;
-use x509_parser::num_bigint::BigUint;
-use x509_parser::prelude::{CertificateRevocationList, FromDer};
 use zeroize::Zeroizing;
 
 use crate::certs::chain::parse;
 use crate::certs::cnsa2;
-use crate::certs::health::{Dependency, Problem};
+use crate::certs::health::{Dependency, Problem, is_issued_by};
 use crate::config::ClientAuth;
 use crate::file_loader::FileLoader;
+use crl::Crl;
 use hsm_proxy_config::trust::pinned::PinnedCertificates;
+use revocation::{Revocations, revokes_anchor};
 use verifier::Verifier;
+
+pub(crate) use revocation::ListError;
 
 /// The digest of [`ClientCertificates::refuse_all`].
 const REFUSE_ALL_DIGEST: [u8; 32] = [0xff; 32];
@@ -36,14 +39,12 @@ const REFUSE_ALL_DIGEST: [u8; 32] = [0xff; 32];
 /// A site's policy for client certificates.
 #[derive(Clone)]
 pub struct ClientCertificates {
-    verifier: Arc<dyn ClientCertVerifier>,
+    verifier: Arc<Verifier>,
     /// The SHA-256 of all settings and files that were used. Two values with the same digest accept
     /// the same clients.
     digest: [u8; 32],
-    /// The CAs, and the revocation lists, which are the required ones.
+    /// The CAs, and the revocation lists in use. Only lists can be required.
     dependencies: Arc<[Dependency]>,
-    /// Whether there are revocation lists, but none that concerns an anchor.
-    lacks_list: bool,
 }
 
 /// An error in a site's client certificate settings.
@@ -102,30 +103,32 @@ impl ClientCertificates {
         let expiries =
             pinned_anchors.iter().filter_map(|anchor| Expiry::from_certificate(&role, anchor));
         let mut dependencies: Vec<_> = expiries.map(Dependency::optional).collect();
-        let mut crls = Vec::new();
-        let mut lacks_list = !lists.is_empty();
-        for path in lists {
-            let file = Revocations::load(path, files)?;
-            file.lists.iter().for_each(|(_, list)| hash_field(&mut digest, list));
-            crls.extend(file.lists.iter().cloned());
-            lacks_list &= !anchors.certificates.iter().any(|anchor| file.concerns(anchor));
-            pinned_anchors.retain(|anchor| !file.revokes(anchor));
-            dependencies.extend(file.dependencies.iter().cloned());
+        let mut revocations = Revocations::default();
+        if !lists.is_empty() {
+            let mut parsed: Vec<_> = anchors.certificates.iter().flat_map(parse).collect();
+            let mut crls = Vec::new();
+            let mut revoked = HashSet::<Vec<u8>>::new();
+            for path in lists {
+                let file = CrlFile::load(path, files)?;
+                file.lists.iter().for_each(|list| hash_field(&mut digest, &list.der));
+                crls.extend(file.lists.iter().cloned());
+                for list in file.lists.iter().chain(&file.lost) {
+                    let listed = parsed.iter().filter(|it| revokes_anchor(list, it, &parsed));
+                    revoked.extend(listed.map(|it| it.as_raw().to_vec()));
+                }
+            }
+            pinned_anchors.retain(|anchor| !revoked.contains(&**anchor));
+            parsed
+                .retain(|it| !revoked.contains(it.as_raw()) || !it.is_ca() || is_issued_by(it, it));
+            revocations = Revocations::new(crls, &parsed);
+            dependencies.extend(revocations.dependencies.iter().cloned());
         }
-        // webpki uses the first list of an issuer.
-        crls.sort_by(|(one, _), (other, _)| other.cmp(one));
         let roots = anchors.roots_among(&pinned_anchors);
         let has_roots = !roots.is_empty();
         let roots = if has_roots { roots } else { Arc::clone(&anchors.roots) };
         names.iter().for_each(|name| hash_field(&mut digest, name.as_bytes()));
-        let mut verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::new(provider));
-        if !crls.is_empty() {
-            // If there are lists, a certificate is refused if its issuer has no list, or only an
-            // outdated one. Otherwise a missing file would let revoked clients in.
-            verifier = verifier
-                .with_crls(crls.into_iter().map(|(_, list)| list))
-                .enforce_revocation_expiration();
-        }
+        let mut verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::new(provider));
         if auth == ClientAuth::Request {
             verifier = verifier.allow_unauthenticated();
         }
@@ -136,12 +139,13 @@ impl ClientCertificates {
             PinnedCertificates::new(&pinned_anchors),
             names,
             algorithms,
-        );
+        )
+        .with_revocations(roots, revocations);
         verifier.is_revoked = !has_roots;
         let verifier = Arc::new(verifier);
         let mut bytes = [0; 32];
         bytes.copy_from_slice(digest.finish().as_ref());
-        Ok(Self { verifier, digest: bytes, dependencies: dependencies.into(), lacks_list })
+        Ok(Self { verifier, digest: bytes, dependencies: dependencies.into() })
     }
 
     /// Returns a policy that refuses all clients, for a site whose files can't be loaded.
@@ -152,31 +156,50 @@ impl ClientCertificates {
             verifier: Arc::new(verifier),
             digest: REFUSE_ALL_DIGEST,
             dependencies: Arc::default(),
-            lacks_list: false,
         }
     }
 
+    /// Returns the verifier for rustls. Each finished handshake must also pass [`Self::admit`].
     pub(crate) fn verifier(&self) -> Arc<dyn ClientCertVerifier> {
-        Arc::clone(&self.verifier)
+        Arc::<Verifier>::clone(&self.verifier)
+    }
+
+    /// Completes the verification after a handshake, in which the client has proven its key.
+    ///
+    /// rustls takes the chain of a resumed session from the ticket without verifying it, but it may
+    /// have expired since. A client whose CA has no usable list is also refused only here, so that
+    /// a mere copy of its certificate can't cause a finding.
+    pub(crate) fn admit(
+        &self,
+        chain: Option<&[CertificateDer<'_>]>,
+        is_resumed: bool,
+    ) -> Result<(), rustls::Error> {
+        match chain {
+            Some([leaf, intermediates @ ..]) if is_resumed || self.verifier.has_lists() => {
+                self.verifier.verify_authenticated(leaf, intermediates, UnixTime::now())
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Whether a handshake with this chain, leaf first, would be accepted now. The chain is empty
-    /// for a client without a certificate.
+    /// for a client without a certificate. The client must have proven its key.
     pub(crate) fn accepts(&self, chain: &[CertificateDer<'_>]) -> bool {
         match chain {
             [] => !self.verifier.client_auth_mandatory(),
             [leaf, intermediates @ ..] => {
-                self.verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).is_ok()
+                self.verifier.verify_authenticated(leaf, intermediates, UnixTime::now()).is_ok()
             }
         }
     }
 
-    /// Returns a problem for each CA and revocation list that expires soon or has expired.
+    /// Returns a problem for each CA and revocation list that expires soon or has expired, and for
+    /// each CA that has no usable list.
     pub(crate) fn problems(&self, now: OffsetDateTime) -> impl Iterator<Item = Problem> {
         self.dependencies
             .iter()
             .filter_map(move |dependency| dependency.problem(now))
-            .chain(self.lacks_list.then_some(Problem::NoRevocationList))
+            .chain(self.verifier.problems(now))
     }
 
     /// Whether no client is accepted: the files are unusable, or a certificate is mandatory and all
@@ -209,8 +232,7 @@ impl Anchors {
         }
         let unrevoked: HashSet<_> = unrevoked.iter().collect();
         let kept = self.certificates.iter().zip(&self.roots.roots).filter(|(der, _)| {
-            unrevoked.contains(der)
-                || parse(der).is_ok_and(|it| it.issuer().as_raw() == it.subject().as_raw())
+            unrevoked.contains(der) || parse(der).is_ok_and(|it| is_issued_by(&it, &it))
         });
         Arc::new(kept.map(|(_, root)| root.clone()).collect())
     }
@@ -229,19 +251,15 @@ impl Anchors {
     }
 }
 
-/// The time and the number of a list. A newer one is greater.
-type Edition = (i64, Option<BigUint>);
-
 /// The content of a file of `client-crl`.
 #[derive(Default)]
-struct Revocations {
-    lists: Vec<(Edition, CertificateRevocationListDer<'static>)>,
-    dependencies: Vec<Dependency>,
-    /// The revoked serial numbers by issuer, in DER.
-    serials: HashMap<Vec<u8>, HashSet<Vec<u8>>>,
+struct CrlFile {
+    lists: Vec<Arc<Crl>>,
+    /// The last lists of the CAs that only earlier versions of the file had.
+    lost: Vec<Arc<Crl>>,
 }
 
-impl Revocations {
+impl CrlFile {
     /// Size limit of a file, in bytes: about five million entries.
     const MAX_FILE_SIZE: usize = 256 << 20;
 
@@ -250,33 +268,18 @@ impl Revocations {
         files.load(path, read, |pem| {
             let mut file = Self::default();
             for list in blocks(path, pem, Kind::Crl)? {
-                let ParsedCrl { issuer, serials, expiry, edition } =
-                    parse_crl(&list, path).map_err(|reason| file_error(path, &reason))?;
-                file.serials.entry(issuer).or_default().extend(serials);
-                file.dependencies.push(Dependency { expiry, is_required: true });
-                file.lists.push((edition, list.to_vec().into()));
+                file.lists
+                    .push(Crl::parse(&list, path).map_err(|reason| file_error(path, &reason))?);
             }
             // A file that was cut off between two lists is valid. Pinned certificates need no list,
             // so the missing one would admit those that it has revoked.
             let previous = files.previous::<Arc<Self>>(path).unwrap_or_default();
-            for (issuer, serials) in &previous.serials {
-                file.serials.entry(issuer.clone()).or_insert_with(|| serials.clone());
+            for list in previous.lists.iter().chain(&previous.lost) {
+                if !file.lists.iter().any(|it| it.claims_issuer_of(list)) {
+                    file.lost.push(Arc::clone(list));
+                }
             }
             Ok(Arc::new(file))
-        })
-    }
-
-    /// Whether a list is from this anchor, or from its issuer if it is a pinned client.
-    fn concerns(&self, anchor: &CertificateDer<'_>) -> bool {
-        parse(anchor).is_ok_and(|it| {
-            self.serials.contains_key(if it.is_ca() { it.subject() } else { it.issuer() }.as_raw())
-        })
-    }
-
-    fn revokes(&self, certificate: &CertificateDer<'_>) -> bool {
-        parse(certificate).is_ok_and(|parsed| {
-            let serials = self.serials.get(parsed.issuer().as_raw());
-            serials.is_some_and(|serials| serials.contains(parsed.raw_serial()))
         })
     }
 }
@@ -293,38 +296,6 @@ fn blocks(
 
 fn file_error(path: &Path, reason: &dyn fmt::Display) -> ClientAuthError {
     ClientAuthError::File { path: path.to_owned(), reason: reason.to_string() }
-}
-
-/// The parts of a CRL that webpki does not expose.
-struct ParsedCrl {
-    issuer: Vec<u8>,
-    serials: Vec<Vec<u8>>,
-    expiry: Expiry,
-    edition: Edition,
-}
-
-/// Parses a CRL, or returns why it is unusable.
-fn parse_crl(list: &[u8], path: &Path) -> Result<ParsedCrl, String> {
-    let unusable = |error: &dyn fmt::Display| format!("the revocation list can't be used: {error}");
-    let (_, parsed) =
-        CertificateRevocationList::from_der(list).map_err(|error| unusable(&error))?;
-    if parsed.version().is_none() {
-        return Err(
-            "the revocation list has version 1: set `crlnumber` in the [ca] section of OpenSSL's \
-             configuration, which makes it version 2, and reissue it"
-                .to_owned(),
-        );
-    }
-    BorrowedCertRevocationList::from_der(list).map_err(|error| unusable(&error))?;
-    let serials = parsed.iter_revoked_certificates().map(|revoked| revoked.raw_serial().to_vec());
-    let subject = format!("the revocation list in {} ({})", path.display(), parsed.issuer());
-    let next_update = parsed.next_update().map_or(i64::MAX, |time| time.timestamp());
-    Ok(ParsedCrl {
-        issuer: parsed.issuer().as_raw().to_vec(),
-        serials: serials.collect(),
-        edition: (parsed.last_update().timestamp(), parsed.crl_number().cloned()),
-        expiry: Expiry::new(subject, Some(parsed.last_update().timestamp()), next_update),
-    })
 }
 
 fn hash_field(digest: &mut Context, der: &[u8]) {

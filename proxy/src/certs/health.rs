@@ -47,8 +47,10 @@ pub(crate) enum Problem {
     KeyType(KeyAlgorithm),
     /// The certificate for one of a directory's names is unusable. The text begins with that name.
     Lookup(Arc<str>),
-    /// `client-crl` has no list for `client-ca`. Pinned clients need none.
-    NoRevocationList,
+    /// `client-crl` has no usable list for a CA in `client-ca`, which may have no clients.
+    NoRevocationList(Arc<str>),
+    /// An authenticated client was refused for lack of a usable revocation list.
+    ClientsRefused(Arc<str>),
     Expired(OffsetDateTime),
     NotYetValid(OffsetDateTime),
     /// The certificate does not cover this host of the site. The text has the names that it covers.
@@ -108,6 +110,9 @@ impl Problem {
             Self::EmptyDirectory(_) => "add a file HOST.pem, or remove the site",
             Self::EmptyRoot(_) => "restore or mount its files; if it needs none, use `respond:404`",
             Self::WeakSignature(_) => "have the CA issue it again with SHA-256",
+            Self::NoRevocationList(_) | Self::ClientsRefused(_) => {
+                "give client-crl a current list from each CA in a client's chain"
+            }
             _ => finding.remedy,
         };
         Finding { remedy, ..finding }
@@ -119,6 +124,7 @@ impl Problem {
             Self::Key(_) | Self::Pending(_) | Self::LeafNotFirst => 4,
             // Users can click through a browser warning, and some programs verify nothing.
             Self::Expired(_) | Self::NotYetValid(_) | Self::DependencyExpired(_) => 3,
+            Self::ClientsRefused(_) => 3,
             // Some browsers fetch a missing intermediate.
             Self::BrokenChain(_) => 2,
             Self::NameMismatch(..) => 1,
@@ -132,7 +138,7 @@ impl Problem {
             | Self::WeakSignature(_)
             | Self::KeyType(_)
             | Self::Lookup(_)
-            | Self::NoRevocationList
+            | Self::NoRevocationList(_)
             | Self::KeyExpires(_)
             | Self::ExpiresSoon(_)
             | Self::UpperCaExpires(_)
@@ -165,9 +171,11 @@ impl Problem {
             Self::NotStapled(_) => Kind::NotStapled,
             Self::Stale { .. } => Kind::Stale,
             Self::File(file) if file.effect == Effect::Substituted => Kind::StaleFile,
-            Self::File(_) | Self::Lookup(_) | Self::EmptyRoot(_) | Self::NoRevocationList => {
-                Kind::UnusableFile
-            }
+            Self::File(_)
+            | Self::Lookup(_)
+            | Self::EmptyRoot(_)
+            | Self::NoRevocationList(_)
+            | Self::ClientsRefused(_) => Kind::UnusableFile,
             Self::KeyExpires(_) => Kind::KeyEnds,
             Self::ExpiresSoon(_) | Self::DependencyExpires(_) | Self::UpperCaExpires(_) => {
                 Kind::ExpiresSoon
@@ -183,6 +191,8 @@ impl Problem {
             Self::DependencyExpired(text)
             | Self::BrokenChain(text)
             | Self::Lookup(text)
+            | Self::NoRevocationList(text)
+            | Self::ClientsRefused(text)
             | Self::Absent(text)
             | Self::UpperCaExpires(text)
             | Self::DependencyExpires(text)
@@ -201,6 +211,8 @@ impl fmt::Display for Problem {
             | Self::NoIntermediates(reason)
             | Self::WeakSignature(reason)
             | Self::Lookup(reason)
+            | Self::NoRevocationList(reason)
+            | Self::ClientsRefused(reason)
             | Self::Absent(reason)
             | Self::EmptyDirectory(reason)
             | Self::EmptyRoot(reason)
@@ -209,10 +221,6 @@ impl fmt::Display for Problem {
             | Self::File(FileProblem { reason, .. })
             | Self::DependencyExpired(reason)
             | Self::DependencyExpires(reason) => f.write_str(reason),
-            Self::NoRevocationList => f.write_str(
-                "client-crl has no list from a CA in client-ca, so their clients are refused: add \
-                 the list of each CA in a client's chain",
-            ),
             Self::KeyType(algorithm) => {
                 write!(f, "browsers such as Chromium don't support the key type {algorithm}")
             }

@@ -114,6 +114,32 @@ fn a_site_that_requires_a_certificate_does_so_over_quic() {
 }
 
 #[test]
+fn a_client_whose_ca_has_no_list_is_refused_over_every_transport() {
+    let [ca, namesake] = [ClientCa::new(), ClientCa::new()];
+    for (lists, is_served) in [(vec![&namesake], false), (vec![&namesake, &ca], true)] {
+        let mut config = config(&[&[A]]);
+        config.sites[0].client_auth = Some(ClientAuth::Request);
+        config.sites[0].client_ca = Some(ca.file());
+        config.sites[0].client_crl = lists.iter().map(|ca| ca.revoke(&[])).collect();
+        let proxy = TestProxy::start(config, Signing::Immediate);
+        let alice = || Client::new(&proxy).with_certificate(&ca.issue("alice", 1));
+        for version in rustls::ALL_VERSIONS {
+            let client = alice().versions(&[version]);
+            // The second attempt uses any ticket from the first.
+            for _ in 0..2 {
+                let response = client.connect(A).and_then(|mut connection| connection.probe());
+                assert_eq!(response.is_ok(), is_served, "{version:?}");
+            }
+        }
+        with_clients(async {
+            let client = alice().over_quic();
+            let page = async { client.connect(A).await.ok()?.get("/").await.ok() };
+            assert_eq!(page.await.is_some(), is_served);
+        });
+    }
+}
+
+#[test]
 fn pending_signatures_delay_no_other_handshake_or_request() {
     let mut config = config(&[&[SLOW], &[A]]);
     config.proxy.workers = 1;

@@ -1,10 +1,12 @@
 //! Tests of client certificate verification.
 
+mod selection;
+
 use std::fs;
 
 use data_encoding::BASE64;
 use rcgen::{CertificateRevocationListParams, Issuer, KeyPair, RevokedCertParams};
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::pki_types::CertificateDer;
 use time::OffsetDateTime;
 
 use super::{ClientAuth, ClientCertificates};
@@ -34,11 +36,8 @@ fn accepted(
         false,
         &FileLoader::default(),
     );
-    let verifier = clients.map_err(|error| error.to_string())?.verifier();
-    let accepts = |presented: &&CertificateDer<'_>| {
-        verifier.verify_client_cert(presented, &[], UnixTime::now()).is_ok()
-    };
-    Ok(presented.iter().map(accepts).collect())
+    let clients = clients.map_err(|error| error.to_string())?;
+    Ok(presented.iter().map(|&it| clients.accepts(std::slice::from_ref(it))).collect())
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! The rustls verifier for client certificates.
 
-use std::sync::Arc;
+use std::cell::Cell;
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::WebPkiSupportedAlgorithms;
@@ -8,18 +10,21 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, ExtendedKeyPurpose,
-    SignatureScheme,
+    RootCertStore, SignatureScheme,
 };
+use time::OffsetDateTime;
+use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 use x509_parser::extensions::GeneralName;
 
+use super::revocation::{ListError, MAX_LIST_ERRORS, Refusal, Revocations};
 use crate::certs::chain::parse;
+use crate::certs::health::{Dependency, Problem};
 use hsm_proxy_config::trust::pinned::{self, PinnedCertificates};
 
 /// Verifies client certificates against trust anchors. Also accepts a certificate that is itself an
 /// anchor.
-#[derive(Debug)]
 pub(super) struct Verifier {
-    /// `None` refuses all clients.
+    /// Has no revocation lists. `None` refuses all clients.
     webpki: Option<Arc<dyn ClientCertVerifier>>,
     /// Whether all anchors are revoked.
     pub(super) is_revoked: bool,
@@ -27,6 +32,10 @@ pub(super) struct Verifier {
     /// The allowed names. If empty, any name is accepted.
     names: Vec<String>,
     algorithms: WebPkiSupportedAlgorithms,
+    roots: Arc<RootCertStore>,
+    revocations: Revocations,
+    /// Why authenticated clients were refused since the files were loaded.
+    list_errors: Mutex<Vec<ListError>>,
 }
 
 impl Verifier {
@@ -36,7 +45,122 @@ impl Verifier {
         names: &[String],
         algorithms: WebPkiSupportedAlgorithms,
     ) -> Self {
-        Self { webpki, is_revoked: false, pinned, names: names.to_vec(), algorithms }
+        Self {
+            webpki,
+            is_revoked: false,
+            pinned,
+            names: names.to_vec(),
+            algorithms,
+            roots: Arc::new(RootCertStore::empty()),
+            revocations: Revocations::default(),
+            list_errors: Mutex::default(),
+        }
+    }
+
+    /// Adds revocation lists for the paths to `roots`, which are those of `webpki`.
+    pub(super) fn with_revocations(
+        self,
+        roots: Arc<RootCertStore>,
+        revocations: Revocations,
+    ) -> Self {
+        Self { roots, revocations, ..self }
+    }
+
+    pub(super) fn has_lists(&self) -> bool {
+        !self.revocations.is_empty()
+    }
+
+    /// Verifies the chain of a client that has proven its key, and records the lack of a list.
+    pub(super) fn verify_authenticated(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let result = self.verify(leaf, intermediates, now);
+        if let Err(Refusal::NoUsableList(error)) = &result
+            && !self.revocations.foresees(error)
+        {
+            let mut errors = self.list_errors.lock().unwrap_or_else(PoisonError::into_inner);
+            if errors.len() < MAX_LIST_ERRORS && !errors.contains(error) {
+                errors.push(error.clone());
+            }
+        }
+        Ok(result?)
+    }
+
+    /// Returns the problems of CAs that have no usable list.
+    pub(super) fn problems(&self, now: OffsetDateTime) -> impl Iterator<Item = Problem> {
+        let errors = self.list_errors.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let refusals = errors.into_iter().filter_map(move |error| match error {
+            ListError::Expired(expiry) => Dependency { expiry, is_required: true }.problem(now),
+            _ => Some(Problem::ClientsRefused(format!("a client was refused: {error}").into())),
+        });
+        refusals.chain(self.revocations.warnings.iter().cloned())
+    }
+
+    fn verify(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Refusal> {
+        if self.is_revoked {
+            return Err(CertificateError::Revoked.into());
+        }
+        let mut result = self.verify_chain(leaf, intermediates, now);
+        if let Err(Refusal::Invalid(tls_error)) = result {
+            self.pinned
+                .accept(leaf, now, tls_error)
+                .and_then(|()| pinned::verify_purpose(leaf, ExtendedKeyPurpose::ClientAuth))
+                .map_err(Refusal::Invalid)?;
+            result = Ok(());
+        }
+        self.verify_name(leaf)?;
+        result
+    }
+
+    fn verify_chain(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Refusal> {
+        let webpki = self.webpki.as_ref().ok_or(CertificateError::UnknownIssuer)?;
+        let without_lists =
+            || webpki.verify_client_cert(leaf, intermediates, now).map_err(Refusal::Invalid);
+        if !self.has_lists() {
+            return without_lists().map(drop);
+        }
+        let refusal = Cell::new(None);
+        // After an error, webpki tries the other paths. A revocation on any of them is reported.
+        let check = |path: &VerifiedPath<'_>| {
+            self.revocations.check(path, now).map_err(|new| {
+                let revoked = refusal.take().filter(|it| matches!(it, Refusal::Invalid(_)));
+                refusal.set(revoked.or(Some(new)));
+                webpki::Error::UnknownRevocationStatus
+            })
+        };
+        let is_valid = EndEntityCert::try_from(leaf).is_ok_and(|leaf| {
+            let usage = KeyUsage::client_auth();
+            let roots = &self.roots.roots;
+            leaf.verify_for_usage(
+                self.algorithms.all,
+                roots,
+                intermediates,
+                now,
+                usage,
+                None,
+                Some(&check),
+            )
+            .is_ok()
+        });
+        if is_valid {
+            return Ok(());
+        }
+        // Only rustls can translate webpki's errors into its own.
+        let refusal = refusal.take().or_else(|| without_lists().err());
+        Err(refusal.unwrap_or_else(|| CertificateError::UnknownRevocationStatus.into()))
     }
 
     /// Names are compared literally, so a wildcard in a certificate matches no other name.
@@ -65,6 +189,12 @@ impl Verifier {
     }
 }
 
+impl fmt::Debug for Verifier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Verifier").finish_non_exhaustive()
+    }
+}
+
 impl ClientCertVerifier for Verifier {
     fn client_auth_mandatory(&self) -> bool {
         self.webpki.as_ref().is_none_or(|webpki| webpki.client_auth_mandatory())
@@ -80,15 +210,11 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if self.is_revoked {
-            return Err(CertificateError::Revoked.into());
+        match self.verify(end_entity, intermediates, now) {
+            // `ClientCertificates::admit` refuses and reports it once the client is authenticated.
+            Err(Refusal::NoUsableList(error)) if !self.revocations.foresees(&error) => {}
+            result => result?,
         }
-        let webpki = self.webpki.as_ref().ok_or(CertificateError::UnknownIssuer)?;
-        if let Err(tls_error) = webpki.verify_client_cert(end_entity, intermediates, now) {
-            self.pinned.accept(end_entity, now, tls_error)?;
-            pinned::verify_purpose(end_entity, ExtendedKeyPurpose::ClientAuth)?;
-        }
-        self.verify_name(end_entity)?;
         Ok(ClientCertVerified::assertion())
     }
 

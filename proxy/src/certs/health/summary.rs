@@ -160,7 +160,7 @@ fn log_message(problem: &Problem) -> &'static str {
             "a certificate or revocation list needs renewal"
         }
         Problem::NameMismatch(..) => "clients reject the certificate for one of the site's hosts",
-        Problem::NoRevocationList => "a revocation list is missing",
+        Problem::NoRevocationList(_) | Problem::ClientsRefused(_) => "a revocation list is missing",
         Problem::NoIntermediates(_) | Problem::WeakSignature(_) | Problem::KeyType(_) => {
             "clients may reject the certificate"
         }

@@ -6,6 +6,7 @@ use rustls::{
     AlertDescription, CertificateError, InvalidMessage, PeerIncompatible, PeerMisbehaved,
 };
 
+use crate::certs::client_auth::ListError;
 use crate::certs::directory::LookupError;
 use crate::labels::labels;
 use crate::metrics::HandshakeResult;
@@ -82,6 +83,11 @@ fn tls_error(error: &rustls::Error) -> String {
         return "the client's certificate is not of X.509 version 3: issue it again with an \
                 extension, such as extendedKeyUsage=clientAuth"
             .to_owned();
+    }
+    if let rustls::Error::InvalidCertificate(CertificateError::Other(other)) = error
+        && let Some(error) = other.0.downcast_ref::<ListError>()
+    {
+        return error.to_string();
     }
     error.to_string()
 }

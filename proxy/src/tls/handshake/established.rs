@@ -5,13 +5,11 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use rustls::crypto::SupportedKxGroup;
-use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CommonState, HandshakeKind, ServerConnection};
 use tokio::io::AsyncWriteExt;
 use tokio_rustls::server::TlsStream;
 
 use super::{Accepted, HandshakeError, HandshakeIo};
-use crate::certs::client_auth::ClientCertificates;
 use crate::challenges::ACME_TLS;
 use crate::peers::client_identity::ClientIdentity;
 use crate::peers::connection::{Handshake, Protocol};
@@ -31,7 +29,7 @@ pub(crate) struct Established<IO> {
 }
 
 /// Returns the connection of a finished handshake. Closes it instead if it is a TLS-ALPN-01
-/// validation, or if the client's certificate is no longer valid.
+/// validation, or if the client's certificate is not admitted.
 pub(super) async fn establish(
     mut stream: Box<TlsStream<HandshakeIo<Socket>>>,
     sni: Option<Arc<str>>,
@@ -63,8 +61,9 @@ pub(super) async fn establish(
     }
     let connection = stream.get_ref().1;
     let is_resumed = connection.handshake_kind() == Some(HandshakeKind::Resumed);
-    if let Some(client_auth) = client_auth.filter(|_| is_resumed) {
-        reverify_client(client_auth, connection.peer_certificates())
+    if let Some(client_auth) = client_auth {
+        client_auth
+            .admit(connection.peer_certificates(), is_resumed)
             .map_err(HandshakeError::Tls)?;
     }
     let identity = client_auth.map(|_| ClientIdentity::from_chain(connection.peer_certificates()));
@@ -78,16 +77,6 @@ pub(super) async fn establish(
         identity,
         stream_site,
     })))
-}
-
-/// Verifies the client certificate of a resumed session. rustls takes it from the ticket without
-/// verifying it again, but it or a revocation list may have expired since.
-pub(super) fn reverify_client(
-    client_auth: &ClientCertificates,
-    certificates: Option<&[CertificateDer<'_>]>,
-) -> Result<(), rustls::Error> {
-    let Some([leaf, intermediates @ ..]) = certificates else { return Ok(()) };
-    client_auth.verifier().verify_client_cert(leaf, intermediates, UnixTime::now()).map(drop)
 }
 
 fn protocol(connection: &ServerConnection) -> Protocol {

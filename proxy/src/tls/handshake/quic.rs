@@ -18,7 +18,6 @@ use rustls::{AlertDescription, ServerConfig};
 use tokio::sync::oneshot;
 
 use super::alert::{INTERNAL_ERROR, UNRECOGNIZED_NAME, description};
-use super::established::reverify_client;
 use super::{
     HandshakeError, HandshakeInfo, Handshaker, Origin, Selection, server_names, signing_error,
     will_resume,
@@ -184,8 +183,10 @@ fn establish(
     Admitted { site, progress }: &Admitted<'_>,
 ) -> Result<EstablishedQuic, HandshakeError> {
     let client_auth = site.policy.client_certificates.as_ref();
-    if let Some(client_auth) = client_auth.filter(|_| handshake.resumed) {
-        reverify_client(client_auth, certificates.as_deref()).map_err(HandshakeError::Tls)?;
+    if let Some(client_auth) = client_auth {
+        client_auth
+            .admit(certificates.as_deref(), handshake.resumed)
+            .map_err(HandshakeError::Tls)?;
     }
     Ok(EstablishedQuic {
         transport,
