@@ -23,6 +23,8 @@ pub struct StandaloneProxy {
     pub admin: SocketAddr,
     /// Whether the next start enables HTTP/3.
     pub http3: bool,
+    /// Environment variables for the next start, and for `check`.
+    pub environment: Vec<(&'static str, String)>,
     directory: PathBuf,
     program: Option<Program>,
 }
@@ -31,7 +33,14 @@ impl StandaloneProxy {
     /// Reserves addresses for a proxy whose files are in `directory`.
     pub fn new(directory: &Path) -> Self {
         let [tls, admin] = address::free();
-        Self { tls, admin, http3: false, directory: directory.to_owned(), program: None }
+        Self {
+            tls,
+            admin,
+            http3: false,
+            environment: Vec::new(),
+            directory: directory.to_owned(),
+            program: None,
+        }
     }
 
     /// Returns the table of a site that answers with 200, and whose certificate is `HOST.pem`.
@@ -106,6 +115,7 @@ impl StandaloneProxy {
     fn command(&self, subcommand: &str) -> Command {
         let mut command = Command::new(binary("hsm-proxy"));
         command.args([subcommand, "--config"]).arg(self.directory.join("proxy.toml"));
+        command.envs(self.environment.iter().cloned());
         command
     }
 }

@@ -4,6 +4,8 @@
 
 mod approvers;
 mod backup;
+mod ca_life;
+mod certificate_fields;
 mod command_line;
 mod command_line_files;
 mod earlier_release;
