@@ -106,7 +106,7 @@ impl Certificate {
         let extension = certificate.subject_alternative_name().ok().flatten();
         let names = extension.iter().flat_map(|names| &names.value.general_names);
         let names = names.filter_map(|name| match name {
-            GeneralName::DNSName(name) => Some((*name).to_owned()),
+            GeneralName::DNSName(name) | GeneralName::URI(name) => Some((*name).to_owned()),
             GeneralName::IPAddress(bytes) => Some(ip_address(bytes)?.to_string()),
             _ => None,
         });
@@ -161,7 +161,7 @@ pub struct CertificateSummary {
     pub has_negative_serial: bool,
     /// The subject, such as `O=Example, CN=ann`.
     pub subject: String,
-    /// The DNS names and IP addresses.
+    /// The DNS names, IP addresses and URIs.
     pub names: Vec<String>,
     /// The last second of its validity.
     pub not_after: OffsetDateTime,

@@ -36,12 +36,13 @@ pub fn tls_alpn_challenge_for(
     now: OffsetDateTime,
 ) -> Result<Certificate, Error> {
     let day = Days::new(1)?;
-    sign_self(key, || {
+    sign_self(key, |key| {
         let mut params = CertificateParams::default();
         set_serial_and_validity(&mut params, Validity::starting(now, day))?;
         params.subject_alt_names = vec![name.to_rcgen()?];
         params.is_ca = IsCa::ExplicitNoCa;
         params.custom_extensions = vec![CustomExtension::new_acme_identifier(&authorization)];
-        Ok(params)
+        params.serial_number = key.serial.clone().or(params.serial_number);
+        Ok(params.self_signed(key)?.der().to_vec())
     })
 }

@@ -2,10 +2,11 @@
 
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair};
-use rcgen::{CertificateParams, PublicKeyData, SignatureAlgorithm, SigningKey};
+use rcgen::{PublicKeyData, SignatureAlgorithm, SigningKey};
 use zeroize::Zeroizing;
 
-use crate::{CertificateRequest, Error, Subject, secret_to_pem, to_pem};
+use crate::request::{sign_request, verified_pem};
+use crate::{Error, Profile, Purpose, Subject, secret_to_pem};
 
 /// A new P-256 key of a TLS client, for connecting to engines on other machines.
 pub struct ClientKey(EcdsaKeyPair);
@@ -37,14 +38,16 @@ impl ClientKey {
     ///
     /// [`Error::Encoding`], [`Error::SelfCheck`].
     pub fn request(&self, subject: &Subject) -> Result<String, Error> {
-        let mut params = CertificateParams::default();
-        params.distinguished_name = subject.to_rcgen();
-        let request = params.serialize_request(self).map_err(Error::Encoding)?;
-        CertificateRequest::from_der(request.der()).map_err(|error| match error {
-            Error::RequestSignature => Error::SelfCheck,
-            other => other,
-        })?;
-        Ok(to_pem("CERTIFICATE REQUEST", request.der()))
+        self.request_for(&Profile::new(subject.into(), Purpose::Unspecified))
+    }
+
+    /// Like [`Self::request`], with the content of a profile.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Encoding`], [`Error::SelfCheck`].
+    pub fn request_for(&self, profile: &Profile) -> Result<String, Error> {
+        verified_pem(&sign_request(profile, self).map_err(Error::Encoding)?)
     }
 }
 

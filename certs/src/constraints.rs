@@ -6,7 +6,7 @@ use x509_parser::extensions::{GeneralName, GeneralSubtree};
 use x509_parser::x509::{RelativeDistinguishedName, X509Name};
 
 use crate::Error;
-use crate::names::is_host;
+use crate::names::{DnsName, is_host};
 use crate::x509::ip_address;
 
 /// Maximum number of constraints listed in an error message.
@@ -79,6 +79,13 @@ fn contains(base: &GeneralName<'_>, name: &GeneralName<'_>) -> Option<bool> {
         (GeneralName::DirectoryName(base), GeneralName::DirectoryName(name)) => {
             Some(in_directory_subtree(name, base))
         }
+        (GeneralName::URI(base), GeneralName::URI(uri)) => {
+            Some(uri_host(uri).is_some_and(|host| in_host_subtree(host, base)))
+        }
+        (GeneralName::RFC822Name(base), GeneralName::RFC822Name(address)) => {
+            let host = address.rsplit('@').next().unwrap_or(address);
+            Some(address.eq_ignore_ascii_case(base) || in_host_subtree(host, base))
+        }
         _ => None,
     }
 }
@@ -92,6 +99,8 @@ fn overlaps(name: &GeneralName<'_>, base: &GeneralName<'_>) -> bool {
                 parent.is_some_and(|parent| parent.eq_ignore_ascii_case(suffix))
             })
         }
+        // Any constraint on URIs forbids those without a host name.
+        (GeneralName::URI(uri), GeneralName::URI(_)) => uri_host(uri).is_none(),
         _ => false,
     };
     covers || contains(base, name) == Some(true)
@@ -109,6 +118,18 @@ fn in_dns_subtree(name: &str, base: &str) -> bool {
             .strip_suffix(&base)
             .is_some_and(|labels| labels.is_empty() || labels.ends_with('.')),
     }
+}
+
+/// For URIs and e-mail addresses, `base` is a single host unless it starts with a dot.
+fn in_host_subtree(host: &str, base: &str) -> bool {
+    host.eq_ignore_ascii_case(base) || (base.starts_with('.') && in_dns_subtree(host, base))
+}
+
+/// Returns the host of a URI whose authority is only a DNS name and an optional port.
+fn uri_host(uri: &str) -> Option<&str> {
+    let authority = uri.split_once(':')?.1.strip_prefix("//")?.split(['/', '?', '#']).next()?;
+    let (host, port) = authority.split_once(':').unwrap_or((authority, "0"));
+    (host.parse::<DnsName>().is_ok() && port.parse::<u16>().is_ok()).then_some(host)
 }
 
 /// Whether an address is in a subtree, which consists of an address and a mask.
@@ -132,7 +153,9 @@ fn in_directory_subtree(name: &X509Name<'_>, base: &X509Name<'_>) -> bool {
 
 fn describe_name(name: &GeneralName<'_>) -> String {
     match name {
-        GeneralName::DNSName(name) => (*name).to_owned(),
+        GeneralName::DNSName(name) | GeneralName::URI(name) | GeneralName::RFC822Name(name) => {
+            (*name).to_owned()
+        }
         GeneralName::IPAddress(bytes) => {
             ip_address(bytes).map_or_else(|| "an address".to_owned(), |ip| ip.to_string())
         }

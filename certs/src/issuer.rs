@@ -1,9 +1,9 @@
 //! Issues certificates.
 
 use crate::constraints::require_permitted;
-use crate::encode::{NoSignature, sign_with_issuer};
+use crate::encode::{CERTIFICATE_SUBJECT, NoSignature, sign_with_issuer, sign_with_subject};
 use crate::key::{RemoteKey, SubjectKey};
-use crate::profile::{CaProfile, ClientProfile, ServerProfile, Validity};
+use crate::profile::{CaProfile, ClientProfile, Profile, Purpose, ServerProfile, Validity};
 use crate::x509::{key_identifier, parse, require_ca};
 use crate::{Certificate, Error};
 
@@ -46,8 +46,7 @@ impl<'k, 's> Issuer<'k, 's> {
         subject: &SubjectKey,
         profile: &ServerProfile,
     ) -> Result<Certificate, Error> {
-        let validity = self.clamp_validity(profile.validity)?;
-        self.sign(subject, || profile.to_rcgen(validity))
+        self.certify(subject, &profile.to_profile(), profile.validity)
     }
 
     /// Issues a TLS client certificate. Its validity starts no earlier than the CA's.
@@ -61,8 +60,7 @@ impl<'k, 's> Issuer<'k, 's> {
         subject: &SubjectKey,
         profile: &ClientProfile,
     ) -> Result<Certificate, Error> {
-        let validity = self.clamp_validity(profile.validity)?;
-        self.sign(subject, || profile.to_rcgen(validity))
+        self.certify(subject, &profile.to_profile(), profile.validity)
     }
 
     /// Issues a subordinate CA certificate. The path length defaults to one less than this CA's, or
@@ -77,14 +75,16 @@ impl<'k, 's> Issuer<'k, 's> {
         subject: &SubjectKey,
         profile: &CaProfile,
     ) -> Result<Certificate, Error> {
-        let validity = self.clamp_validity(profile.validity)?;
-        let path_length = match (self.path_length, profile.path_length) {
+        self.certify(subject, &profile.to_profile(), profile.validity)
+    }
+
+    fn clamp_path_length(&self, requested: Option<u8>) -> Result<Option<u8>, Error> {
+        Ok(match (self.path_length, requested) {
             (None, requested) => requested,
             (Some(issuer), None) if issuer > 0 => Some(u8::try_from(issuer - 1).unwrap_or(u8::MAX)),
             (Some(issuer), Some(requested)) if u32::from(requested) < issuer => Some(requested),
             (Some(issuer), _) => return Err(Error::PathLength { issuer }),
-        };
-        self.sign(subject, || profile.to_rcgen(path_length, validity))
+        })
     }
 
     fn clamp_validity(&self, validity: Validity) -> Result<Validity, Error> {
@@ -99,11 +99,22 @@ impl<'k, 's> Issuer<'k, 's> {
         Ok(validity.clamp_start(ca.validity().not_before.to_datetime()))
     }
 
-    fn sign(
+    /// Issues a certificate of any kind. Its validity starts no earlier than the CA's.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Self::intermediate_ca`], and [`Error::RequestRefused`] if it needs a subject.
+    pub fn certify(
         &self,
         subject: &SubjectKey,
-        params: impl FnOnce() -> Result<rcgen::CertificateParams, rcgen::Error>,
+        profile: &Profile,
+        validity: Validity,
     ) -> Result<Certificate, Error> {
+        let validity = self.clamp_validity(validity)?;
+        let mut profile = profile.clone();
+        if let Purpose::Ca { path_length } = &mut profile.purpose {
+            *path_length = self.clamp_path_length(*path_length)?;
+        }
         let ca = parse(self.chain.der())?;
         let mut issuer_params = rcgen::CertificateParams::default();
         if let Some(identifier) = key_identifier(&ca) {
@@ -111,11 +122,15 @@ impl<'k, 's> Issuer<'k, 's> {
                 rcgen::KeyIdMethod::PreSpecified(identifier.to_vec());
         }
         let issuer = rcgen::Issuer::new(issuer_params, NoSignature(self.key));
-        let mut params = params().map_err(Error::Encoding)?;
+        let mut params = profile.certificate_params(subject, validity)?;
         params.serial_number = self.key.serial.clone().or(params.serial_number);
         params.use_authority_key_identifier_extension = true;
         let draft = params.signed_by(&subject.0, &issuer).map_err(Error::Encoding)?;
-        let draft = parse(draft.der())?;
+        let name = profile.subject.to_der();
+        let draft =
+            sign_with_subject(draft.der(), CERTIFICATE_SUBJECT, &name, &NoSignature(self.key))
+                .map_err(Error::Encoding)?;
+        let draft = parse(&draft)?;
         for ancestor in self.chain.chain() {
             require_permitted(&draft, &parse(ancestor)?)?;
         }
@@ -141,7 +156,7 @@ impl<'k, 's> Issuer<'k, 's> {
 ///
 /// [`Error::TlsBound`], [`Error::Engine`].
 pub fn root_ca(key: &RemoteKey<'_>, profile: &CaProfile) -> Result<Certificate, Error> {
-    sign_self(key, || profile.to_rcgen(profile.path_length, profile.validity))
+    profile.to_profile().self_signed(key, profile.validity)
 }
 
 /// Creates a self-signed TLS server certificate, for tests and for clients that pin it.
@@ -150,19 +165,37 @@ pub fn root_ca(key: &RemoteKey<'_>, profile: &CaProfile) -> Result<Certificate, 
 ///
 /// [`Error::TlsBound`], [`Error::Engine`].
 pub fn self_signed(key: &RemoteKey<'_>, profile: &ServerProfile) -> Result<Certificate, Error> {
-    sign_self(key, || profile.to_rcgen(profile.validity))
+    profile.to_profile().self_signed(key, profile.validity)
+}
+
+impl Profile {
+    /// Creates a self-signed certificate.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::TlsBound`], [`Error::Engine`]; [`Error::RequestRefused`] if it needs a subject.
+    pub fn self_signed(
+        &self,
+        key: &RemoteKey<'_>,
+        validity: Validity,
+    ) -> Result<Certificate, Error> {
+        let mut params = self.certificate_params(&key.subject(), validity)?;
+        params.serial_number = key.serial.clone().or(params.serial_number);
+        let name = self.subject.to_der();
+        let draft = params.self_signed(&NoSignature(key)).map_err(Error::Encoding)?;
+        let draft = sign_with_subject(draft.der(), CERTIFICATE_SUBJECT, &name, &NoSignature(key))
+            .map_err(Error::Encoding)?;
+        let draft = parse(&draft)?;
+        sign_self(key, |key| sign_with_issuer(draft.tbs_certificate.as_ref(), &name, key))
+    }
 }
 
 pub(crate) fn sign_self(
     key: &RemoteKey<'_>,
-    params: impl FnOnce() -> Result<rcgen::CertificateParams, rcgen::Error>,
+    sign: impl FnOnce(&RemoteKey<'_>) -> Result<Vec<u8>, rcgen::Error>,
 ) -> Result<Certificate, Error> {
     key.require_certificate_signing()?;
-    let der = key.encode(|key| {
-        let mut params = params()?;
-        params.serial_number = key.serial.clone().or(params.serial_number);
-        Ok(params.self_signed(key)?.der().to_vec())
-    })?;
+    let der = key.encode(sign)?;
     let certificate = Certificate::new(der, Vec::new());
     certificate.require_issued_by(&parse(certificate.der())?)?;
     Ok(certificate)

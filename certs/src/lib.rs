@@ -4,7 +4,7 @@
 //! the engine signs it, and this crate verifies the result before returning it. There are three
 //! kinds of certificates (RFC 5280): a [`CaProfile`] describes one for a CA, a [`ServerProfile`]
 //! one for a TLS server, and a [`ClientProfile`] one for a TLS client, whose key is in a file or in
-//! the engine.
+//! the engine. Each is a special case of [`Profile`], which has all supported fields.
 //!
 //! ```no_run
 //! # use std::{cell::RefCell, time::Duration};
@@ -35,6 +35,7 @@ mod chain;
 mod challenge;
 mod client;
 mod constraints;
+mod distinguished_name;
 mod encode;
 mod error;
 mod issuer;
@@ -57,6 +58,7 @@ pub use chain::in_order;
 pub use chain::sort_chain;
 pub use challenge::{tls_alpn_challenge, tls_alpn_challenge_for};
 pub use client::ClientKey;
+pub use distinguished_name::DistinguishedName;
 pub use error::Error;
 pub use issuer::{Issuer, root_ca, self_signed};
 pub use key::{RemoteKey, RemoteSigner, SubjectKey};
@@ -68,7 +70,10 @@ pub use objects::{ObjectStore, with_label};
 use pem::secret_to_pem;
 pub use pem::to_pem;
 pub use placeholder::placeholder;
-pub use profile::{CaProfile, ClientProfile, Days, ServerProfile, Subject, Validity};
+pub use profile::{
+    CaProfile, ClientProfile, Days, Profile, Purpose, ServerProfile, Subject, Validity,
+};
 pub use request::{CertificateRequest, client_request, request, request_with_uris};
+pub use revocation::{Revocation, RevocationList};
 pub use site_status::{SiteState, SiteStatus};
 pub use stored_site::{Renewal, SiteTooLarge, StoredSite, dns_names};

@@ -106,6 +106,25 @@ impl UriName {
     /// The limit of SPIFFE IDs.
     const MAX_LEN: usize = 2048;
 
+    /// Parses the URL of a CRL distribution point (RFC 5280, section 4.2.1.13).
+    ///
+    /// # Errors
+    ///
+    /// Unless it is an HTTP, HTTPS or LDAP URL.
+    pub fn from_crl_url(text: &str) -> Result<Self, InvalidCertificateName> {
+        match text.split_once("://") {
+            Some(("http" | "https", rest)) if !rest.is_empty() && !rest.starts_with('/') => {
+                text.parse()
+            }
+            Some(("ldap", _)) => text.parse(),
+            _ => Err(InvalidCertificateName::new(
+                "URL",
+                text,
+                "write it like http://pki.example.org/ca.crl",
+            )),
+        }
+    }
+
     /// The URI as text.
     pub fn as_str(&self) -> &str {
         &self.0

@@ -3,13 +3,118 @@
 use core::fmt;
 use core::str::FromStr;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    KeyUsagePurpose, SerialNumber,
+    BasicConstraints, CertificateParams, CrlDistributionPoint, DnType, ExtendedKeyUsagePurpose,
+    IsCa, KeyIdMethod, KeyUsagePurpose, PublicKeyData, SanType, SerialNumber,
 };
 use time::{Duration, OffsetDateTime, macros::datetime};
 
-use crate::names::{AlternativeName, InvalidCertificateName, ServerNames, SubjectText};
+use crate::names::{AlternativeName, InvalidCertificateName, ServerNames, SubjectText, UriName};
+use crate::{DistinguishedName, Error, SubjectKey};
+
+/// The content of any certificate or request, apart from its key and validity.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Profile {
+    /// The subject. A server or client with alternative names needs none.
+    pub subject: DistinguishedName,
+    /// The permitted uses of the key.
+    pub purpose: Purpose,
+    /// The DNS names and IP addresses.
+    pub names: Option<ServerNames>,
+    /// Further alternative names.
+    pub uris: Vec<UriName>,
+    /// The URLs of the issuer's revocation list. Requests don't contain them.
+    pub crl_urls: Vec<UriName>,
+}
+
+impl Profile {
+    /// Creates a profile without alternative names.
+    pub fn new(subject: DistinguishedName, purpose: Purpose) -> Self {
+        Self { subject, purpose, names: None, uris: Vec::new(), crl_urls: Vec::new() }
+    }
+
+    /// Whether it has a DNS name, an IP address or a URI.
+    pub fn has_alternative_names(&self) -> bool {
+        self.names.is_some() || !self.uris.is_empty()
+    }
+
+    /// Returns the common part of a certificate and a request. The caller replaces the subject.
+    pub(crate) fn request_params(&self) -> Result<CertificateParams, rcgen::Error> {
+        use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+        use KeyUsagePurpose::{CrlSign, DigitalSignature, KeyCertSign};
+        let mut params = CertificateParams::default();
+        if self.subject.is_empty() {
+            // rcgen then marks the alternative names as critical (RFC 5280, section 4.2.1.6).
+            params.distinguished_name = rcgen::DistinguishedName::new();
+        }
+        let names = self.names.iter().flat_map(ServerNames::as_slice);
+        let uris = self.uris.iter().map(UriName::to_rcgen);
+        params.subject_alt_names =
+            names.map(AlternativeName::to_rcgen).chain(uris).collect::<Result<_, _>>()?;
+        (params.key_usages, params.extended_key_usages) = match self.purpose {
+            Purpose::Unspecified => (vec![], vec![]),
+            Purpose::Server => (vec![DigitalSignature], vec![ServerAuth]),
+            Purpose::Client => (vec![DigitalSignature], vec![ClientAuth]),
+            Purpose::ServerAndClient => (vec![DigitalSignature], vec![ServerAuth, ClientAuth]),
+            Purpose::Ca { path_length } => {
+                let limit = path_length.map(BasicConstraints::Constrained);
+                params.is_ca = IsCa::Ca(limit.unwrap_or(BasicConstraints::Unconstrained));
+                (vec![KeyCertSign, CrlSign], vec![])
+            }
+        };
+        Ok(params)
+    }
+
+    pub(crate) fn certificate_params(
+        &self,
+        key: &SubjectKey,
+        validity: Validity,
+    ) -> Result<CertificateParams, Error> {
+        let is_ca = matches!(self.purpose, Purpose::Ca { .. });
+        if self.subject.is_empty() && (is_ca || !self.has_alternative_names()) {
+            return Err(Error::RequestRefused { reason: "it has no subject; specify one" });
+        }
+        let mut params = self.request_params().map_err(Error::Encoding)?;
+        set_serial_and_validity(&mut params, validity).map_err(Error::Encoding)?;
+        // RFC 5280, section 4.1.2.6, requires these among the alternative names too.
+        for address in self.subject.email_addresses() {
+            let address = address.try_into().map_err(Error::Encoding)?;
+            params.subject_alt_names.push(SanType::Rfc822Name(address));
+        }
+        let point = |url: &UriName| CrlDistributionPoint { uris: vec![url.to_string()] };
+        params.crl_distribution_points = self.crl_urls.iter().map(point).collect();
+        if !is_ca {
+            params.is_ca = IsCa::ExplicitNoCa;
+            params.use_authority_key_identifier_extension = true;
+            // Method 1 of RFC 7093. A CA keeps rcgen's method: if a renewal changed its identifier,
+            // OpenSSL would refuse the certificates that it has issued.
+            let hash = digest(&SHA256, key.0.der_bytes());
+            params.key_identifier_method = KeyIdMethod::PreSpecified(hash.as_ref()[..20].to_vec());
+        }
+        Ok(params)
+    }
+}
+
+/// The permitted uses of a certified key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Purpose {
+    /// No key usages, for a request that leaves them to the CA.
+    Unspecified,
+    /// A TLS server.
+    Server,
+    /// A TLS client.
+    Client,
+    /// Both a TLS server and a TLS client.
+    ServerAndClient,
+    /// A CA, which signs certificates and revocation lists.
+    Ca {
+        /// Maximum number of subordinate CAs in a chain; `None` for as many as the issuer allows.
+        path_length: Option<u8>,
+    },
+}
 
 /// The lifetime of a certificate in days: 1 to 36,500.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -93,8 +198,8 @@ pub struct Subject {
 }
 
 impl Subject {
-    pub(crate) fn to_rcgen(&self) -> DistinguishedName {
-        let mut name = DistinguishedName::new();
+    pub(crate) fn to_rcgen(&self) -> rcgen::DistinguishedName {
+        let mut name = rcgen::DistinguishedName::new();
         for (kind, text) in [
             (DnType::OrganizationName, &self.organization),
             (DnType::CommonName, &self.common_name),
@@ -104,6 +209,12 @@ impl Subject {
             }
         }
         name
+    }
+}
+
+impl From<&Subject> for DistinguishedName {
+    fn from(subject: &Subject) -> Self {
+        Self::new(subject.organization.as_ref(), subject.common_name.as_ref())
     }
 }
 
@@ -124,26 +235,10 @@ impl ServerProfile {
         Self { subject: Subject::default(), names, validity }
     }
 
-    pub(crate) fn to_rcgen(&self, validity: Validity) -> Result<CertificateParams, rcgen::Error> {
-        let mut params = server_params(&self.subject, &self.names)?;
-        set_serial_and_validity(&mut params, validity)?;
-        params.is_ca = IsCa::ExplicitNoCa;
-        Ok(params)
+    pub(crate) fn to_profile(&self) -> Profile {
+        let profile = Profile::new((&self.subject).into(), Purpose::Server);
+        Profile { names: Some(self.names.clone()), ..profile }
     }
-}
-
-/// The common part of a server's certificate and of the request for it.
-pub(crate) fn server_params(
-    subject: &Subject,
-    names: &ServerNames,
-) -> Result<CertificateParams, rcgen::Error> {
-    let mut params = CertificateParams::default();
-    params.distinguished_name = subject.to_rcgen();
-    params.subject_alt_names =
-        names.as_slice().iter().map(AlternativeName::to_rcgen).collect::<Result<_, _>>()?;
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    Ok(params)
 }
 
 /// A TLS client's certificate: digitalSignature, clientAuth, not a CA, no names except the subject.
@@ -158,18 +253,9 @@ pub struct ClientProfile {
 }
 
 impl ClientProfile {
-    pub(crate) fn to_rcgen(&self, validity: Validity) -> Result<CertificateParams, rcgen::Error> {
-        let mut params = CertificateParams::default();
-        set_serial_and_validity(&mut params, validity)?;
-        let subject = Subject {
-            common_name: Some(self.common_name.clone()),
-            organization: self.organization.clone(),
-        };
-        params.distinguished_name = subject.to_rcgen();
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        params.is_ca = IsCa::ExplicitNoCa;
-        Ok(params)
+    pub(crate) fn to_profile(&self) -> Profile {
+        let subject = DistinguishedName::new(self.organization.as_ref(), Some(&self.common_name));
+        Profile::new(subject, Purpose::Client)
     }
 }
 
@@ -192,24 +278,9 @@ impl CaProfile {
         Self { common_name, organization: None, path_length: None, validity }
     }
 
-    pub(crate) fn to_rcgen(
-        &self,
-        path_length: Option<u8>,
-        validity: Validity,
-    ) -> Result<CertificateParams, rcgen::Error> {
-        let mut params = CertificateParams::default();
-        set_serial_and_validity(&mut params, validity)?;
-        let subject = Subject {
-            common_name: Some(self.common_name.clone()),
-            organization: self.organization.clone(),
-        };
-        params.distinguished_name = subject.to_rcgen();
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.is_ca = IsCa::Ca(match path_length {
-            Some(length) => BasicConstraints::Constrained(length),
-            None => BasicConstraints::Unconstrained,
-        });
-        Ok(params)
+    pub(crate) fn to_profile(&self) -> Profile {
+        let subject = DistinguishedName::new(self.organization.as_ref(), Some(&self.common_name));
+        Profile::new(subject, Purpose::Ca { path_length: self.path_length })
     }
 }
 

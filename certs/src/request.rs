@@ -3,19 +3,21 @@
 use std::net::IpAddr;
 
 use keycore_files::{FileFormat, Kind, PemError, pem_of_kind};
-use rcgen::CertificateParams;
-use x509_parser::asn1_rs::Tag;
+use rcgen::SigningKey;
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::AttributeTypeAndValue;
 
+use crate::encode::{NoSignature, REQUEST_SUBJECT, sign_with_subject};
 use crate::key::{RemoteKey, SubjectKey};
 use crate::names::{AlternativeName, InvalidCertificateName, SubjectText, UriName, is_host};
-use crate::profile::{Subject, server_params};
+use crate::profile::{Profile, Purpose, Subject};
 use crate::verify::verify;
-use crate::x509::ip_address;
-use crate::{Error, ServerNames, to_pem};
+use crate::x509::{attribute_text, ip_address, parse};
+use crate::{Certificate, DistinguishedName, Error, ServerNames, to_pem};
+
+mod omitted;
 
 /// Creates a certificate signing request (PKCS#10, RFC 2986) for a TLS server, in PEM. Keys with
 /// usage `sign` or `tls-server` can sign it.
@@ -53,31 +55,46 @@ pub fn request_with_uris(
     names: Option<&ServerNames>,
     uris: &[UriName],
 ) -> Result<String, Error> {
-    let der = key.encode(|key| {
-        let mut params = match names {
-            Some(names) => server_params(subject, names)?,
-            None => CertificateParams::default(),
-        };
-        params.distinguished_name = subject.to_rcgen();
-        for uri in uris {
-            params.subject_alt_names.push(uri.to_rcgen()?);
-        }
-        Ok(params.serialize_request(key)?.der().to_vec())
-    })?;
-    CertificateRequest::from_der(&der).map_err(|error| match error {
+    let purpose = if names.is_some() { Purpose::Server } else { Purpose::Unspecified };
+    let profile = Profile::new(subject.into(), purpose);
+    Profile { names: names.cloned(), uris: uris.to_vec(), ..profile }.request(key)
+}
+
+impl Profile {
+    /// Creates a certificate signing request, in PEM.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Engine`].
+    pub fn request(&self, key: &RemoteKey<'_>) -> Result<String, Error> {
+        verified_pem(&key.encode(|key| sign_request(self, key))?)
+    }
+}
+
+pub(crate) fn sign_request(
+    profile: &Profile,
+    key: &impl SigningKey,
+) -> Result<Vec<u8>, rcgen::Error> {
+    let draft = profile.request_params()?.serialize_request(&NoSignature(key))?;
+    sign_with_subject(draft.der(), REQUEST_SUBJECT, &profile.subject.to_der(), key)
+}
+
+pub(crate) fn verified_pem(der: &[u8]) -> Result<String, Error> {
+    CertificateRequest::parse(der, Holder::Ca).map_err(|error| match error {
         Error::RequestSignature => Error::SelfCheck,
         other => other,
     })?;
-    Ok(to_pem("CERTIFICATE REQUEST", &der))
+    Ok(to_pem("CERTIFICATE REQUEST", der))
 }
 
 /// A certificate signing request whose signature proves that its author has the private key.
 ///
-/// It provides the public key, the subject's common name and organization, the DNS names and the IP
-/// addresses. The CA's profile decides everything else. Invalid names are reported only by the
-/// accessors that would certify them, because a CA may replace them all.
+/// It provides the public key, the subject and the alternative names. The CA's profile decides
+/// everything else. Invalid names are reported only by the accessors that would certify them,
+/// because a CA may replace them all.
 #[derive(Debug, Clone)]
 pub struct CertificateRequest {
+    der: Vec<u8>,
     subject_key: SubjectKey,
     subject: Subject,
     /// Why the requested common name or organization was left out of `subject`.
@@ -130,12 +147,7 @@ impl CertificateRequest {
     }
 
     fn parse(der: &[u8], holder: Holder) -> Result<Self, Error> {
-        let unreadable = |reason: String| Error::Unreadable { what: "certificate request", reason };
-        let request = match X509CertificationRequest::from_der(der) {
-            Ok(([], request)) => request,
-            Ok(_) => return Err(unreadable("trailing bytes after the DER data".to_owned())),
-            Err(error) => return Err(unreadable(error.to_string())),
-        };
+        let request = decode(der)?;
         let info = &request.certification_request_info;
         verify(
             &info.subject_pki,
@@ -173,6 +185,7 @@ impl CertificateRequest {
             names.extend(common_name.as_ref().and_then(|name| parse_host(name.as_str())));
         }
         Ok(Self {
+            der: der.to_vec(),
             subject_key: SubjectKey::from_spki(info.subject_pki.raw)?,
             subject: Subject { common_name, organization },
             common_name_error,
@@ -190,6 +203,47 @@ impl CertificateRequest {
     /// The valid attributes of the requested subject.
     pub fn subject(&self) -> &Subject {
         &self.subject
+    }
+
+    /// Returns all attributes of the requested subject.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Name`] if one is invalid or not supported.
+    pub fn whole_subject(&self) -> Result<DistinguishedName, Error> {
+        Ok(DistinguishedName::from_x509(&decode(&self.der)?.certification_request_info.subject)?)
+    }
+
+    /// Returns the requested DNS names and IP addresses, and the requested URIs.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::RequestedName`] or [`Error::Name`] if there is another name, or an invalid one.
+    pub fn alternative_names(&self) -> Result<(Vec<AlternativeName>, Vec<UriName>), Error> {
+        let request = decode(&self.der)?;
+        let unsupported = |what| Error::RequestedName { what };
+        let mut names = Vec::new();
+        let mut uris = Vec::new();
+        for extension in request.requested_extensions().into_iter().flatten() {
+            let ParsedExtension::SubjectAlternativeName(requested) = extension else { continue };
+            for name in &requested.general_names {
+                match name {
+                    GeneralName::URI(uri) => uris.push(uri.parse()?),
+                    other => names.push(alternative_name(other).map_err(unsupported)?),
+                }
+            }
+        }
+        Ok((names, uris))
+    }
+
+    /// Describes each requested attribute, name, usage and extension that `certificate` lacks.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Unreadable`].
+    pub fn omitted_from(&self, certificate: &Certificate) -> Result<Vec<String>, Error> {
+        let request = decode(&self.der)?.certification_request_info;
+        Ok(omitted::describe(&request, &parse(certificate.der())?))
     }
 
     /// The requested common name, if there is one.
@@ -247,6 +301,15 @@ enum Holder {
     Ca,
 }
 
+fn decode(der: &[u8]) -> Result<X509CertificationRequest<'_>, Error> {
+    let unreadable = |reason: String| Error::Unreadable { what: "certificate request", reason };
+    match X509CertificationRequest::from_der(der) {
+        Ok(([], request)) => Ok(request),
+        Ok(_) => Err(unreadable("trailing bytes after the DER data".to_owned())),
+        Err(error) => Err(unreadable(error.to_string())),
+    }
+}
+
 fn valid_or_error<'a>(
     text: Option<&'a SubjectText>,
     error: Option<&InvalidCertificateName>,
@@ -286,21 +349,10 @@ fn subject_text(
     attribute: Option<&AttributeTypeAndValue<'_>>,
 ) -> (Option<SubjectText>, Option<InvalidCertificateName>) {
     let Some(attribute) = attribute else { return (None, None) };
-    let bytes = attribute.as_slice();
-    let text = match attribute.attr_value().tag() {
-        // Windows and old programs use these types for letters outside of ASCII.
-        Tag::BmpString => {
-            let (units, _) = bytes.as_chunks::<2>();
-            String::from_utf16_lossy(
-                &units.iter().map(|unit| u16::from_be_bytes(*unit)).collect::<Vec<_>>(),
-            )
-        }
-        Tag::T61String => bytes.iter().map(|byte| char::from(*byte)).collect(),
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    };
-    match text.trim().parse() {
+    let text = attribute_text(attribute);
+    match text.parse() {
         Ok(text) => (Some(text), None),
-        Err(_) if text.trim().is_empty() => (None, None),
+        Err(_) if text.is_empty() => (None, None),
         Err(error) => (None, Some(error)),
     }
 }

@@ -2,9 +2,10 @@
 
 use std::net::IpAddr;
 
+use x509_parser::asn1_rs::Tag;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::ParsedExtension;
-use x509_parser::x509::X509Version;
+use x509_parser::x509::{AttributeTypeAndValue, X509Version};
 
 use crate::Error;
 
@@ -56,4 +57,21 @@ pub(crate) fn require_ca(certificate: &X509Certificate<'_>) -> Result<Option<u32
 pub(crate) fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+}
+
+/// Decodes an attribute of a name, without the spaces at its ends.
+pub(crate) fn attribute_text(attribute: &AttributeTypeAndValue<'_>) -> String {
+    let bytes = attribute.as_slice();
+    let text = match attribute.attr_value().tag() {
+        // Windows and old programs use these types for letters outside of ASCII.
+        Tag::BmpString => {
+            let (units, _) = bytes.as_chunks::<2>();
+            String::from_utf16_lossy(
+                &units.iter().map(|unit| u16::from_be_bytes(*unit)).collect::<Vec<_>>(),
+            )
+        }
+        Tag::T61String => bytes.iter().map(|byte| char::from(*byte)).collect(),
+        _ => String::from_utf8_lossy(bytes).into_owned(),
+    };
+    text.trim().to_owned()
 }

@@ -2,11 +2,7 @@
 
 use std::path::Path;
 
-use hsm_certs::{
-    AlternativeName, CaProfile, Certificate, CertificateRequest, Days, Issuer, RemoteKey,
-    ServerProfile, Subject, SubjectKey, SubjectText, UriName, Validity, root_ca, self_signed,
-};
-use keycore_wire::Attributes;
+use hsm_certs::{Certificate, CertificateRequest, Days, Issuer, Profile, SubjectKey, Validity};
 use serde_json::json;
 use time::OffsetDateTime;
 
@@ -19,14 +15,15 @@ use crate::output::Output;
 mod arguments;
 mod check;
 mod client;
+mod crl;
 mod placeholder;
+mod profile;
 mod registry;
 mod revocation;
 mod signing;
 mod trust_anchor;
 
 pub(crate) use arguments::CertCommand;
-use arguments::{SubjectArguments, alternative_names, server_names};
 pub(crate) use check::require_never_exported;
 pub(crate) use registry::Registry;
 use signing::{load_key, sign};
@@ -34,10 +31,8 @@ use signing::{load_key, sign};
 /// The maximum length of a certificate chain or request, in bytes.
 const MAX_FILE_LEN: usize = 256 * 1024;
 
-const OVERRIDE_NAMES_ADVICE: &str =
-    "specify what to certify: --dns and --ip replace the names of the request";
-const OVERRIDE_CN_ADVICE: &str = "--cn replaces the common name";
-const OVERRIDE_ORGANIZATION_ADVICE: &str = "--organization replaces it";
+const OMITTED_ADVICE: &str =
+    "--help has the options for a subject, names and usages. Other extensions are never copied.";
 
 impl CertCommand {
     pub(crate) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
@@ -52,37 +47,26 @@ impl CertCommand {
             | Self::IssueClient(_)
             | Self::List(_)
             | Self::Revoke(_)
+            | Self::Unrevoke(_)
             | Self::Crl(_)
+            | Self::ImportCrl(_)
             | Self::Placeholder(_) => {}
         }
         match self {
-            Self::Csr { key, dns, ip, uri, subject, out } => {
-                let names = alternative_names(dns, ip);
-                let subject = subject.to_subject();
-                connection.as_user(|engine| {
-                    let pem =
-                        sign(engine, key, None, &|key, _| csr(key, names.clone(), uri, &subject))?;
-                    out.write("the request", &pem, json!({ "request": pem }))
-                })
-            }
-            Self::SelfSigned { key, names, subject, days, out } => {
-                let profile = ServerProfile {
-                    subject: subject.to_subject(),
-                    ..ServerProfile::new(names.to_names()?, valid_for(*days))
-                };
-                connection.as_user(|engine| {
-                    let certificate = sign(engine, key, Some(*days), &|key, now| {
-                        let validity = Validity::starting(now, *days);
-                        Ok(self_signed(key, &ServerProfile { validity, ..profile.clone() })?)
-                    })?;
-                    write_certificate(out, &certificate)
-                })
+            Self::Csr { key, server, out } => connection.as_user(|engine| {
+                let pem =
+                    sign(engine, key, None, &|key, _| Ok(server.to_request(key)?.request(key)?))?;
+                out.write("the request", &pem, json!({ "request": pem }))
+            }),
+            Self::SelfSigned { key, server, days, out } => {
+                let profile = server.to_profile()?;
+                connection.as_user(|engine| self_signed(engine, key, *days, out, &profile))
             }
             Self::CaInit {
                 key,
                 csr,
-                cn,
-                organization,
+                subject,
+                issuing,
                 days,
                 path_length,
                 issuer,
@@ -95,46 +79,39 @@ impl CertCommand {
                     (None, None) => Days::new(3650).map_err(hsm_certs::Error::from)?,
                     (None, Some(_)) => Days::new(1825).map_err(hsm_certs::Error::from)?,
                 };
-                let profile = |validity| CaProfile {
-                    organization: organization.clone(),
-                    path_length: path_length.or(parent.map(|_| 0)),
-                    ..CaProfile::new(cn.clone(), validity)
-                };
                 let request =
                     csr.as_ref().map(|path| read(path, CertificateRequest::from_pem_of_ca));
                 let request = request.transpose()?;
+                let request_file = csr.as_deref().zip(request.as_ref());
+                let profile =
+                    issuing.ca(subject, path_length.or(parent.map(|_| 0)), request_file)?;
                 connection.as_user(|engine| {
                     let Some(parent) = parent else {
                         let key = key.as_ref().ok_or_else(no_subject_key)?;
-                        let root = sign(engine, key, Some(days), &|key, now| {
-                            Ok(root_ca(key, &profile(Validity::starting(now, days)))?)
-                        })?;
-                        return write_certificate(out, &root);
+                        return self_signed(engine, key, days, out, &profile);
                     };
                     let subject_key = subject_key(engine, request.as_ref(), key.as_ref())?;
-                    issue(engine, parent, days, out, &|issuer, validity| {
-                        issuer.intermediate_ca(&subject_key, &profile(validity))
-                    })
+                    issue(engine, parent, days, out, request.as_ref(), &subject_key, &profile)
                 })
             }
-            Self::Issue { csr, key, issuer, issuer_key, dns, ip, subject, days, out } => {
+            Self::Issue { csr, key, issuer, issuer_key, server, issuing, days, out } => {
                 let request = match csr {
                     Some(path) => Some(read(path, CertificateRequest::from_pem)?),
                     None => None,
                 };
                 let request_file = csr.as_deref().zip(request.as_ref());
-                let profile =
-                    server_profile(request_file, alternative_names(dns, ip), subject, *days)?;
+                let profile = issuing.server(server, request_file)?;
                 connection.as_user(|engine| {
                     let subject_key = subject_key(engine, request.as_ref(), key.as_ref())?;
-                    issue(engine, (issuer, issuer_key), *days, out, &|issuer, validity| {
-                        issuer.issue(&subject_key, &ServerProfile { validity, ..profile.clone() })
-                    })
+                    let ca = (issuer.as_path(), issuer_key);
+                    issue(engine, ca, *days, out, request.as_ref(), &subject_key, &profile)
                 })
             }
             Self::List(authority) => authority.list(connection),
             Self::Revoke(revoke) => revoke.run(connection),
+            Self::Unrevoke(unrevoke) => unrevoke.run(connection),
             Self::Crl(crl) => crl.run(connection),
+            Self::ImportCrl(import) => import.run(connection),
             Self::Check(check) => check.run(connection),
             Self::TrustAnchor(anchor) => anchor.run(connection),
             Self::ClientRequest(request) => request.run(),
@@ -144,87 +121,17 @@ impl CertCommand {
     }
 }
 
-/// Creates a certificate request. A server needs alternative names, and a client or a CA a common
-/// name.
-fn csr(
-    key: &RemoteKey<'_>,
-    names: Vec<AlternativeName>,
-    uris: &[UriName],
-    subject: &Subject,
-) -> Result<String, CliError> {
-    let usage = |problem: &str| Err(CliError::Usage(problem.to_owned()));
-    match (key.is_tls_client(), names.is_empty()) {
-        (true, false) => usage(
-            "this is the key of a TLS client, which has no --dns and no --ip: identify it with \
-             --cn",
-        ),
-        (_, true) if !uris.is_empty() => {
-            Ok(hsm_certs::request_with_uris(key, subject, None, uris)?)
-        }
-        (true, true) if subject.common_name.is_none() => {
-            usage("specify the client's name: --cn NAME")
-        }
-        (true, true) => Ok(hsm_certs::client_request(key, subject)?),
-        (false, true) if !key.info().attributes.has_any(Attributes::TLS_BOUND) => {
-            Ok(hsm_certs::request_with_uris(key, subject, None, &[])?)
-        }
-        (false, true) => usage("a server certificate requires a name: give --dns or --ip"),
-        (false, false) => {
-            let mut subject = subject.clone();
-            let names = server_names(names)?;
-            subject.common_name = subject.common_name.or_else(|| names.common_name());
-            Ok(hsm_certs::request_with_uris(key, &subject, Some(&names), uris)?)
-        }
-    }
-}
-
-/// Builds the certificate's profile from the options, falling back to the request. Errors about the
-/// request name its file.
-fn server_profile(
-    request: Option<(&Path, &CertificateRequest)>,
-    mut names: Vec<AlternativeName>,
-    subject: &SubjectArguments,
+fn self_signed(
+    engine: &UserClient,
+    key: &KeyArgument,
     days: Days,
-) -> Result<ServerProfile, CliError> {
-    let mut subject = subject.to_subject();
-    if let Some((path, request)) = request {
-        if names.is_empty() {
-            names = request
-                .names_strict()
-                .map_err(request_error(path, OVERRIDE_NAMES_ADVICE))?
-                .to_vec();
-        }
-        if subject.common_name.is_none() {
-            let requested =
-                request.common_name().map_err(request_error(path, OVERRIDE_CN_ADVICE))?;
-            // Drop a common name that is one of the request's host names if the options replaced
-            // that name.
-            let is_replaced =
-                |name: &AlternativeName| !names.contains(name) && request.names().contains(name);
-            let should_keep =
-                |name: &&SubjectText| !name.as_str().parse().is_ok_and(|name| is_replaced(&name));
-            subject.common_name = requested.filter(should_keep).cloned();
-        }
-        if subject.organization.is_none() {
-            let requested = request
-                .organization()
-                .map_err(request_error(path, OVERRIDE_ORGANIZATION_ADVICE))?;
-            subject.organization = requested.cloned();
-        }
-    }
-    if names.is_empty() {
-        return Err(CliError::Usage("there is no name to certify: give --dns or --ip".to_owned()));
-    }
-    Ok(ServerProfile { subject, ..ServerProfile::new(server_names(names)?, valid_for(days)) })
-}
-
-/// Converts an error about the request in `path`, with advice on the option that overrides it.
-fn request_error(path: &Path, advice: &'static str) -> impl FnOnce(hsm_certs::Error) -> CliError {
-    move |error| CliError::Content {
-        path: path.to_owned(),
-        problem: error.to_string(),
-        advice: Some(advice.to_owned()),
-    }
+    out: &OutputFile,
+    profile: &Profile,
+) -> Result<Output, CliError> {
+    let certificate = sign(engine, key, Some(days), &|key, now| {
+        Ok(profile.self_signed(key, Validity::starting(now, days))?)
+    })?;
+    write_certificate(out, &certificate)
 }
 
 fn subject_key(
@@ -242,29 +149,43 @@ fn no_subject_key() -> CliError {
     CliError::Usage("give --csr or --key".to_owned())
 }
 
-type Build<'a> = dyn Fn(&Issuer<'_, '_>, Validity) -> Result<Certificate, hsm_certs::Error> + 'a;
-
 /// Issues a certificate from the CA with this file and key, records it, and writes it.
 fn issue(
     engine: &UserClient,
     (path, key): (&Path, &KeyArgument),
     days: Days,
     out: &OutputFile,
-    build: &Build<'_>,
+    request: Option<&CertificateRequest>,
+    subject_key: &SubjectKey,
+    profile: &Profile,
 ) -> Result<Output, CliError> {
     // The file may be a pipe, so it is read only once.
     let public = load_key(engine, key)?;
     let ca = read(path, |pem| Issuer::new(pem, &public))?.certificate().clone();
-    let registry = Registry::new(&ca)?;
     let certificate = sign(engine, key, Some(days), &|key, now| {
-        Ok(build(&Issuer::new(ca.chain_pem().as_bytes(), key)?, Validity::starting(now, days))?)
+        let issuer = Issuer::new(ca.chain_pem().as_bytes(), key)?;
+        Ok(issuer.certify(subject_key, profile, Validity::starting(now, days))?)
     })?;
-    let warning = registry.record(engine.direct()?, &certificate);
-    let output = write_certificate(out, &certificate)?.with("recorded", warning.is_none().into());
-    Ok(match warning {
-        Some(warning) => output.note(format!("hsm: warning: {warning}")),
-        None => output,
-    })
+    let (recorded, warnings) =
+        revocation::record_issue(engine, (&ca, public.info()), &certificate)?;
+    let output = write_certificate(out, &certificate)?.with("recorded", recorded.into());
+    let output = note_omitted(output, request, &certificate)?;
+    Ok(warnings.iter().fold(output, |output, text| output.note(format!("hsm: warning: {text}"))))
+}
+
+/// Reports the parts of the request that the certificate lacks.
+fn note_omitted(
+    output: Output,
+    request: Option<&CertificateRequest>,
+    certificate: &Certificate,
+) -> Result<Output, CliError> {
+    let omitted = request.map_or(Ok(Vec::new()), |request| request.omitted_from(certificate))?;
+    let output = output.with("omitted", json!(omitted));
+    if omitted.is_empty() {
+        return Ok(output);
+    }
+    let parts = omitted.join("\n  ");
+    Ok(output.note(format!("Not copied from the request:\n  {parts}\n{OMITTED_ADVICE}")))
 }
 
 /// Reads and parses a file. A parse error names the file.

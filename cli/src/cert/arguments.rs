@@ -1,53 +1,48 @@
 //! The arguments of `hsm cert`.
 
-use std::net::IpAddr;
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand};
-use hsm_certs::{AlternativeName, Days, DnsName, ServerNames, Subject, SubjectText, UriName};
+use clap::{ArgGroup, Subcommand};
+use hsm_certs::Days;
 
-use crate::error::CliError;
 use crate::file::OutputFile;
 use crate::key_argument::KeyArgument;
 
 use super::check::Check;
 use super::client::{ClientRequest, IssueClient};
+use super::crl::{Crl, ImportCrl};
 use super::placeholder::Placeholder;
-use super::revocation::{Authority, Crl, Revoke};
+use super::profile::{IssuingArguments, ServerArguments, SubjectArguments};
+use super::revocation::{Authority, Revoke, Unrevoke};
 use super::trust_anchor::TrustAnchor;
+
+const REPLACES_REQUEST: &str = "\
+The options replace the request's values; --dns, --ip and --uri replace all its alternative names.
+A note lists each part of the request that the certificate lacks.";
 
 #[derive(Subcommand)]
 pub(crate) enum CertCommand {
     /// Create a certificate signing request, for an external CA or for another user's CA
     #[command(after_help = "Example:
   hsm --user web cert csr --key www --dns www.example.org --dns example.org --out www.csr")]
+    #[command(group(any_of(&["dns", "ip", "uri", "cn", "subject"])))]
     Csr {
         /// Key of the server, of a client (usage tls-client), or of an intermediate CA (usage sign)
         #[arg(long)]
         key: KeyArgument,
-        /// A DNS name of the server, such as www.example.org or *.example.org; may be repeated
-        #[arg(long = "dns", value_name = "NAME", required_unless_present_any = ["ip", "uri", "cn"])]
-        dns: Vec<DnsName>,
-        /// An IP address of the server; may be repeated
-        #[arg(long = "ip", value_name = "ADDRESS")]
-        ip: Vec<IpAddr>,
-        /// A URI of the server or client, such as spiffe://example.org/web; may be repeated
-        #[arg(long = "uri", value_name = "URI")]
-        uri: Vec<UriName>,
         #[command(flatten)]
-        subject: SubjectArguments,
+        server: ServerArguments,
         #[command(flatten)]
         out: OutputFile,
     },
     /// Create a server certificate signed with its own key (usage sign)
+    #[command(group(any_of(&["dns", "ip", "uri"])))]
     SelfSigned {
         /// The server's key
         #[arg(long)]
         key: KeyArgument,
         #[command(flatten)]
-        names: Names,
-        #[command(flatten)]
-        subject: SubjectArguments,
+        server: ServerArguments,
         /// Lifetime of the certificate
         #[arg(long, default_value = "90")]
         days: Days,
@@ -55,19 +50,18 @@ pub(crate) enum CertCommand {
         out: OutputFile,
     },
     /// Create a CA certificate: a root, or with --issuer an intermediate CA
+    #[command(group(any_of(&["cn", "subject", "as_requested"])))]
     CaInit {
         /// The CA's key (usage sign)
         #[arg(long, required_unless_present = "csr", conflicts_with = "csr")]
         key: Option<KeyArgument>,
-        /// Request of an intermediate CA whose key is elsewhere; only its public key is used
+        /// Request of an intermediate CA whose key is elsewhere
         #[arg(long, value_name = "FILE", requires = "issuer")]
         csr: Option<PathBuf>,
-        /// The CA's name
-        #[arg(long, value_name = "NAME")]
-        cn: SubjectText,
-        /// The organization that operates the CA
-        #[arg(long, value_name = "NAME")]
-        organization: Option<SubjectText>,
+        #[command(flatten)]
+        subject: SubjectArguments,
+        #[command(flatten)]
+        issuing: IssuingArguments,
         /// Lifetime of the certificate [default: 3650 for a root, 1825 otherwise]
         #[arg(long)]
         days: Option<Days>,
@@ -85,6 +79,7 @@ pub(crate) enum CertCommand {
     },
     /// Create a server certificate signed by a CA of this cluster; the chain without the root is
     /// included
+    #[command(after_help = REPLACES_REQUEST)]
     Issue {
         /// The certificate signing request
         #[arg(long, value_name = "FILE", required_unless_present = "key", conflicts_with = "key")]
@@ -98,14 +93,10 @@ pub(crate) enum CertCommand {
         /// The CA's key
         #[arg(long, value_name = "KEY")]
         issuer_key: KeyArgument,
-        /// A DNS name, instead of those in the request; may be repeated
-        #[arg(long = "dns", value_name = "NAME")]
-        dns: Vec<DnsName>,
-        /// An IP address, instead of those in the request; may be repeated
-        #[arg(long = "ip", value_name = "ADDRESS")]
-        ip: Vec<IpAddr>,
         #[command(flatten)]
-        subject: SubjectArguments,
+        server: ServerArguments,
+        #[command(flatten)]
+        issuing: IssuingArguments,
         /// Lifetime of the certificate
         #[arg(long, default_value = "90")]
         days: Days,
@@ -116,65 +107,30 @@ pub(crate) enum CertCommand {
     List(Authority),
     /// Revoke a certificate; this takes effect with the CA's next revocation list
     Revoke(Revoke),
-    /// Sign a CA's revocation list, in PEM
+    /// Undo a revocation; this takes effect with the CA's next revocation list
+    Unrevoke(Unrevoke),
+    /// Sign a CA's revocation list, in PEM; it keeps the entries of the file that it replaces
     Crl(Crl),
+    /// Record the revocations in a list that the CA has signed
+    ImportCrl(ImportCrl),
     /// Check a certificate's key, issuer and names, or the origin of a key; not its expiry
     Check(Check),
     /// Create a cluster's trust anchor: a new CA key in the engine, and its certificate
     TrustAnchor(TrustAnchor),
-    /// Generate a key for a client of engines at tcp://, in a file, and the request for its
-    /// certificate; without an engine
+    /// Generate a TLS client's key in a file, and the request for its certificate; without an
+    /// engine
+    #[command(group(any_of(&["cn", "subject", "uri"])))]
     ClientRequest(ClientRequest),
-    /// Issue a client certificate for engines at tcp://, signed by the CA of the cluster's trust
-    /// anchor
+    /// Issue a TLS client certificate: for a site that requires one, for an upstream, or for
+    /// engines at tcp://
+    #[command(after_help = REPLACES_REQUEST)]
     IssueClient(IssueClient),
     /// Create a placeholder certificate for a key that can't sign, so that decrypting programs can
     /// find the key. It proves nothing
     Placeholder(Placeholder),
 }
 
-/// The names of the server.
-#[derive(Debug, Args)]
-#[group(required = true, multiple = true)]
-pub(crate) struct Names {
-    /// A DNS name of the server, such as www.example.org or *.example.org; may be repeated
-    #[arg(long = "dns", value_name = "NAME")]
-    dns: Vec<DnsName>,
-    /// An IP address of the server; may be repeated
-    #[arg(long = "ip", value_name = "ADDRESS")]
-    ip: Vec<IpAddr>,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct SubjectArguments {
-    /// Common name. It identifies a client. Servers need none: clients ignore it, and a request has
-    /// the server's first name there by default
-    #[arg(long, value_name = "NAME")]
-    cn: Option<SubjectText>,
-    /// Organization
-    #[arg(long, value_name = "NAME")]
-    organization: Option<SubjectText>,
-}
-
-impl SubjectArguments {
-    pub(super) fn to_subject(&self) -> Subject {
-        Subject { common_name: self.cn.clone(), organization: self.organization.clone() }
-    }
-}
-
-impl Names {
-    pub(super) fn to_names(&self) -> Result<ServerNames, CliError> {
-        server_names(alternative_names(&self.dns, &self.ip))
-    }
-}
-
-/// Returns all names, with the DNS names first.
-pub(super) fn alternative_names(dns: &[DnsName], ip: &[IpAddr]) -> Vec<AlternativeName> {
-    let dns = dns.iter().cloned().map(AlternativeName::Dns);
-    dns.chain(ip.iter().copied().map(AlternativeName::Ip)).collect()
-}
-
-/// Fails if there is no name.
-pub(super) fn server_names(names: Vec<AlternativeName>) -> Result<ServerNames, CliError> {
-    ServerNames::new(names).map_err(|error| CliError::Usage(error.to_string()))
+/// Requires at least one of these options.
+fn any_of(options: &[&'static str]) -> ArgGroup {
+    ArgGroup::new("identity").required(true).multiple(true).args(options)
 }

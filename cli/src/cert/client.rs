@@ -1,14 +1,13 @@
-//! Certificates of clients that connect to engines over the network.
+//! Requests and certificates of TLS clients.
 
 use std::path::PathBuf;
 
 use clap::Args;
-use hsm_certs::{CertificateRequest, ClientKey, ClientProfile, Days, Subject, SubjectText};
+use hsm_certs::{CertificateRequest, ClientKey, Days, Purpose};
 use serde_json::json;
 
-use super::{
-    OVERRIDE_CN_ADVICE, OVERRIDE_ORGANIZATION_ADVICE, issue, read, request_error, valid_for,
-};
+use super::profile::{IssuingArguments, Names};
+use super::{issue, read};
 use crate::connection::Connection;
 use crate::error::CliError;
 use crate::file::{self, OutputFile};
@@ -17,12 +16,8 @@ use crate::output::Output;
 
 #[derive(Args)]
 pub(crate) struct ClientRequest {
-    /// Name of the client, for people and logs
-    #[arg(long, value_name = "NAME")]
-    cn: SubjectText,
-    /// The organization that runs the client
-    #[arg(long, value_name = "NAME")]
-    organization: Option<SubjectText>,
+    #[command(flatten)]
+    names: Names,
     /// File for the new private key, readable by its owner only; never replaced
     #[arg(long, value_name = "FILE")]
     key_out: PathBuf,
@@ -41,12 +36,10 @@ pub(crate) struct IssueClient {
     /// The CA's key
     #[arg(long, value_name = "KEY")]
     issuer_key: KeyArgument,
-    /// Name of the client, instead of the common name in the request
-    #[arg(long, value_name = "NAME")]
-    cn: Option<SubjectText>,
-    /// The organization that runs the client, instead of the one in the request
-    #[arg(long, value_name = "NAME")]
-    organization: Option<SubjectText>,
+    #[command(flatten)]
+    names: Names,
+    #[command(flatten)]
+    issuing: IssuingArguments,
     /// Lifetime of the certificate
     #[arg(long, default_value = "90")]
     days: Days,
@@ -64,9 +57,7 @@ impl ClientRequest {
             ));
         }
         let key = ClientKey::generate()?;
-        let subject =
-            Subject { common_name: Some(self.cn.clone()), organization: self.organization.clone() };
-        let request = key.request(&subject)?;
+        let request = key.request_for(&self.names.to_profile(Purpose::Unspecified)?)?;
         // The key is written first: without it, the request would be useless.
         let private = key.pem()?;
         file::write(&self.key_out, private.as_bytes(), 0o600, false)
@@ -84,32 +75,10 @@ impl IssueClient {
     pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         self.out.check()?;
         let request = read(&self.csr, CertificateRequest::from_pem)?;
-        let common_name = match &self.cn {
-            Some(name) => Some(name),
-            None => request.common_name().map_err(request_error(&self.csr, OVERRIDE_CN_ADVICE))?,
-        };
-        let Some(common_name) = common_name.cloned() else {
-            return Err(CliError::Usage("the request has no common name: give --cn".to_owned()));
-        };
-        let organization = match &self.organization {
-            Some(name) => Some(name),
-            None => request
-                .organization()
-                .map_err(request_error(&self.csr, OVERRIDE_ORGANIZATION_ADVICE))?,
-        };
-        let organization = organization.cloned();
-        let profile = ClientProfile { common_name, organization, validity: valid_for(self.days) };
+        let profile = self.issuing.client(&self.names, (&self.csr, &request))?;
         connection.as_user(|engine| {
-            issue(
-                engine,
-                (&self.issuer, &self.issuer_key),
-                self.days,
-                &self.out,
-                &|issuer, validity| {
-                    let profile = ClientProfile { validity, ..profile.clone() };
-                    issuer.issue_client(request.subject_key(), &profile)
-                },
-            )
+            let ca = (self.issuer.as_path(), &self.issuer_key);
+            issue(engine, ca, self.days, &self.out, Some(&request), request.subject_key(), &profile)
         })
     }
 }

@@ -12,8 +12,13 @@ use super::find_or_install;
 use crate::error::Error;
 use crate::process::run;
 
-const PACKAGES: [&str; 4] =
-    ["aioquic==1.9.3", "pkcs11-check==0.2.3", "pyHanko==0.38.1", "python-pkcs11==0.10.1"];
+const PACKAGES: [&str; 5] = [
+    "aioquic==1.9.3",
+    "pkcs11-check==0.2.3",
+    "pkilint==0.13.3",
+    "pyHanko==0.38.1",
+    "python-pkcs11==0.10.1",
+];
 
 /// The file that lists what an environment contains.
 const STAMP_FILE: &str = "installed";

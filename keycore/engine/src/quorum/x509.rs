@@ -8,8 +8,9 @@ use std::net::IpAddr;
 
 use data_encoding::HEXLOWER;
 use x509_parser::prelude::{
-    ASN1Time, FromDer, GeneralName, ParsedCriAttribute, ParsedExtension, TbsCertList,
-    TbsCertificate, X509CertificationRequestInfo, X509Extension,
+    ASN1Time, AttributeTypeAndValue, CRLDistributionPoint, DistributionPointName, FromDer,
+    GeneralName, ParsedCriAttribute, ParsedExtension, TbsCertList, TbsCertificate,
+    X509CertificationRequestInfo, X509Extension, X509Name, oid_registry, oid2abbrev,
 };
 
 use crate::crypto::private_key::spki_sha256;
@@ -17,8 +18,14 @@ use crate::crypto::private_key::spki_sha256;
 /// Maximum length of a description, in bytes. A user's proposals must fit in one reply.
 const MAX_LEN: usize = 6000;
 
+/// Maximum length of a message that is decoded, in bytes. Decoding takes many times that memory.
+const MAX_MESSAGE_LEN: usize = 4 << 20;
+
 /// Returns the lines that describe a message, or nothing if it is of no known kind.
 pub(super) fn describe(message: &[u8]) -> String {
+    if message.len() > MAX_MESSAGE_LEN {
+        return String::new();
+    }
     let lines = certificate(message).or_else(|| request(message)).or_else(|| list(message));
     let mut text = String::new();
     let mut omitted = 0;
@@ -42,8 +49,8 @@ fn certificate(message: &[u8]) -> Option<Vec<String>> {
         format!("serial: {}", HEXLOWER.encode(content.raw_serial())),
         format!("not-before: {}", time(content.validity.not_before)),
         format!("not-after: {}", time(content.validity.not_after)),
-        format!("issuer: {:?}", content.issuer.to_string()),
-        format!("subject: {:?}", content.subject.to_string()),
+        format!("issuer: {:?}", distinguished_name(&content.issuer)),
+        format!("subject: {:?}", distinguished_name(&content.subject)),
         format!("public-key-sha256: {}", spki_sha256(content.subject_pki.raw)),
     ];
     lines.extend(content.extensions().iter().map(extension));
@@ -54,7 +61,7 @@ fn request(message: &[u8]) -> Option<Vec<String>> {
     let Ok(([], content)) = X509CertificationRequestInfo::from_der(message) else { return None };
     let mut lines = vec![
         "signs: certificate request".to_owned(),
-        format!("subject: {:?}", content.subject.to_string()),
+        format!("subject: {:?}", distinguished_name(&content.subject)),
         format!("public-key-sha256: {}", spki_sha256(content.subject_pki.raw)),
     ];
     for attribute in content.attributes() {
@@ -78,7 +85,7 @@ fn list(message: &[u8]) -> Option<Vec<String>> {
         "signs: revocation list".to_owned(),
         format!("not-before: {}", time(content.this_update)),
         format!("not-after: {}", content.next_update.map_or_else(|| "never".to_owned(), time)),
-        format!("issuer: {:?}", content.issuer.to_string()),
+        format!("issuer: {:?}", distinguished_name(&content.issuer)),
         format!("entries: {}", content.revoked_certificates.len()),
     ];
     lines.extend(content.extensions().iter().map(extension));
@@ -123,12 +130,50 @@ fn extension(extension: &X509Extension<'_>) -> String {
             let names: Option<Vec<_>> = names.general_names.iter().map(name).collect();
             format!("names: {}", names.map_or_else(hex, |names| names.join(", ")))
         }
+        ParsedExtension::CRLDistributionPoints(points) => {
+            let points: Option<Vec<_>> = points.iter().map(distribution_point).collect();
+            format!("crl-distribution-points: {}", points.map_or_else(hex, |it| it.join(", ")))
+        }
         ParsedExtension::SubjectKeyIdentifier(_) => format!("subject-key-id: {}", hex()),
         ParsedExtension::AuthorityKeyIdentifier(_) => format!("authority-key-id: {}", hex()),
-        ParsedExtension::CRLNumber(number) => format!("crl-number: {number}"),
+        // Conversion to decimal takes quadratic time.
+        ParsedExtension::CRLNumber(number) if number.bits() <= 160 => {
+            format!("crl-number: {number}")
+        }
+        ParsedExtension::ReasonCode(reason) => format!("reason: {reason}"),
+        ParsedExtension::InvalidityDate(date) => format!("invalid-since: {}", time(*date)),
         _ => format!("extension: {} {}", extension.oid, hex()),
     };
     if extension.critical { line + " (critical)" } else { line }
+}
+
+/// Returns the names of a distribution point, unless it has other fields.
+fn distribution_point(point: &CRLDistributionPoint<'_>) -> Option<String> {
+    let Some(DistributionPointName::FullName(names)) = &point.distribution_point else {
+        return None;
+    };
+    let names: Vec<_> = names.iter().map(name).collect::<Option<_>>()?;
+    (point.reasons.is_none() && point.crl_issuer.is_none()).then(|| names.join(", "))
+}
+
+/// Escapes the separators, so that one value can't look like several attributes.
+fn distinguished_name(name: &X509Name<'_>) -> String {
+    let attribute = |attribute: &AttributeTypeAndValue<'_>| {
+        let oid = attribute.attr_type().to_id_string();
+        let kind = match oid.as_str() {
+            "0.9.2342.19200300.100.1.1" => "UID",
+            oid => oid2abbrev(attribute.attr_type(), oid_registry()).unwrap_or(oid),
+        };
+        let bytes = attribute.as_slice();
+        let text = match attribute.attr_value().as_bmpstring() {
+            Ok(text) => text.string(),
+            Err(_) => str::from_utf8(bytes)
+                .map_or_else(|_| format!("#{}", HEXLOWER.encode(bytes)), str::to_owned),
+        };
+        format!("{kind}={}", text.replace('\\', r"\\").replace(',', r"\,").replace('+', r"\+"))
+    };
+    let rdns = name.iter_rdn().map(|rdn| rdn.iter().map(attribute).collect::<Vec<_>>().join(" + "));
+    rdns.collect::<Vec<_>>().join(", ")
 }
 
 fn name(name: &GeneralName<'_>) -> Option<String> {
