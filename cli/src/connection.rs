@@ -13,9 +13,9 @@ use keycore_client::{
     TlsFiles, TlsName, expand_directories, parse_engine_list,
 };
 use keycore_wire::{
-    Effect, FindKey, KeyId, KeyInfo, KeySelector, Logout, MAX_PAGE, NEVER_EXPIRES, ObjectFilter,
-    ObjectPage, Operation, QuorumPropose, RefusalCode, Secret, UserInfo, UserList, UserName,
-    encode_request,
+    Effect, FindKey, KeyId, KeyInfo, KeySelector, Logout, MAX_CRYPTO_INPUT, MAX_PAGE,
+    NEVER_EXPIRES, ObjectFilter, ObjectPage, Operation, QuorumPropose, RefusalCode, Secret,
+    UploadMessage, UserInfo, UserList, UserName, encode_request,
 };
 use zeroize::Zeroizing;
 
@@ -121,6 +121,16 @@ impl UserClient {
             return Err(CliError::Proposed(Box::new(token)));
         }
         Ok(self.client.borrow_mut().call(operation)?)
+    }
+
+    /// Uploads the message for a `SignUploaded`. This changes nothing, so a proposal does it too.
+    pub(crate) fn upload(&self, message: &[u8]) -> Result<(), CliError> {
+        let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
+        for (offset, part) in (0..).step_by(MAX_CRYPTO_INPUT).zip(message.chunks(MAX_CRYPTO_INPUT))
+        {
+            self.client.borrow_mut().call(&UploadMessage { length, offset, part })?;
+        }
+        Ok(())
     }
 
     /// Returns the underlying client, unless the command is only proposed.

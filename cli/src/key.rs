@@ -22,6 +22,7 @@ use crate::output::Output;
 use crate::query::{device_key, usage_options};
 use crate::wait::Wait;
 
+mod ca_guard;
 mod family;
 mod flag;
 mod manage;
@@ -31,6 +32,7 @@ mod versions;
 mod view;
 mod wrap;
 
+use ca_guard::CaGuard;
 pub(crate) use family::report_trusted;
 use manage::{Change, GracePeriod, rotate, set_attribute, share, shares, unshare, zeroize};
 use names::{Names, add_to, describe, set_names};
@@ -97,6 +99,8 @@ pub(crate) enum KeyCommand {
         key: KeyArgument,
         #[command(flatten)]
         change: Change,
+        #[command(flatten)]
+        guard: CaGuard,
     },
     /// Set the id and the label by which PKCS#11 programs find a key
     SetNames {
@@ -142,6 +146,8 @@ pub(crate) enum KeyCommand {
         /// Don't ask for confirmation if --grace 0s deletes the old key at once
         #[arg(long)]
         yes: bool,
+        #[command(flatten)]
+        guard: CaGuard,
     },
     #[command(flatten)]
     Versioning(VersionsCommand),
@@ -165,6 +171,8 @@ pub(crate) enum KeyCommand {
         yes: bool,
         #[command(flatten)]
         wait: Wait,
+        #[command(flatten)]
+        guard: CaGuard,
     },
 }
 
@@ -215,8 +223,8 @@ impl KeyCommand {
                     out.write("the public key", &pem, data)
                 })
             }
-            Self::SetAttribute { key, change } => {
-                connection.as_user(|engine| set_attribute(engine, key, change))
+            Self::SetAttribute { key, change, guard } => {
+                connection.as_user(|engine| set_attribute(engine, key, change, guard))
             }
             Self::SetNames { key, names } => {
                 connection.as_user(|engine| set_names(engine, key, names))
@@ -227,10 +235,10 @@ impl KeyCommand {
             }
             Self::Shares { key } => connection.as_user(|engine| shares(engine, key)),
             Self::Versioning(command) => command.run(connection),
-            Self::Rotate { key, keep: true, .. } => {
-                connection.as_user(|engine| rotate_and_keep(engine, key))
+            Self::Rotate { key, keep: true, guard, .. } => {
+                connection.as_user(|engine| rotate_and_keep(engine, key, guard))
             }
-            Self::Rotate { key, grace, yes, keep: false } => {
+            Self::Rotate { key, grace, yes, keep: false, guard } => {
                 if grace.is_zero() {
                     connection.confirm(
                         *yes,
@@ -238,20 +246,20 @@ impl KeyCommand {
                          seconds, and what it encrypted or wrapped is lost. Type yes: ",
                     )?;
                 }
-                connection.as_user(|engine| rotate(engine, key, *grace))
+                connection.as_user(|engine| rotate(engine, key, *grace, guard))
             }
             Self::Zeroize { owner, yes, wait } => {
                 connection.confirm(
                     *yes,
                     &format!(
                         "Delete all keys and objects of {owner} permanently? No copy is \
-                         kept. Type yes: "
+                         kept, and its CAs can sign no more revocation lists. Type yes: "
                     ),
                 )?;
                 wait.as_user(connection, |engine| zeroize(engine, owner))
             }
-            Self::Delete { key, yes, wait } => {
-                wait.as_user(connection, |engine| delete(connection, engine, key, *yes))
+            Self::Delete { key, yes, wait, guard } => {
+                wait.as_user(connection, |engine| delete(connection, engine, key, *yes, guard))
             }
         }
     }
@@ -378,8 +386,10 @@ fn delete(
     engine: &UserClient,
     key: &KeyArgument,
     yes: bool,
+    guard: &CaGuard,
 ) -> Result<Output, CliError> {
     let key = engine.find(key)?;
+    guard.check(engine, &key)?;
     // After a rotation two keys have the same label.
     let older = OlderVersions::find(engine, &key);
     let old = older

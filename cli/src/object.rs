@@ -43,6 +43,9 @@ pub(crate) enum ObjectCommand {
         /// Don't ask for confirmation
         #[arg(long)]
         yes: bool,
+        /// Delete it even if it records revocations, which the CA then forgets
+        #[arg(long)]
+        forget_revocations: bool,
     },
 }
 
@@ -94,10 +97,19 @@ impl ObjectCommand {
                 connection.as_user(|engine| show(&find(engine, object)?, out))
             }
             Self::Create(new) => new.create(connection),
-            Self::Delete { object, yes } => connection.as_user(|engine| {
+            Self::Delete { object, yes, forget_revocations } => connection.as_user(|engine| {
                 let object = find(engine, object)?;
                 let class = object.content.class.name();
                 let label = &object.content.label;
+                if object.content.id.as_bytes().starts_with(b"revoked:") && !forget_revocations {
+                    return Err(CliError::NotPerformed {
+                        problem: "this object records a CA's revocations",
+                        advice: Some(
+                            "to undo one, use hsm cert unrevoke; if the record is no longer \
+                             needed, add --forget-revocations",
+                        ),
+                    });
+                }
                 connection.confirm(
                     *yes,
                     &format!("Delete the {class} {label} ({}) permanently? Type yes: ", object.id),

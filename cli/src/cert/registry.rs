@@ -1,144 +1,410 @@
 //! A CA's issued and revoked certificates, as data objects of its user.
 //!
-//! Each issue and each revocation creates an object that never changes, so concurrent commands
-//! can't overwrite each other. `docs/internals/store-format.md` has the format.
+//! Commands about different certificates write different objects, so they can't overwrite each
+//! other. `docs/internals/store-format.md` has the format.
 
 use std::collections::BTreeMap;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
-use hsm_certs::{Certificate, ObjectStore};
+use hsm_certs::{Certificate, ObjectStore, Revocation, RevocationList};
 use keycore_wire::{
-    GivenId, GivenNameTooLong, ObjectClass, ObjectContent, ObjectFilter, UnixMillis,
+    AuditContext, GivenId, GivenNameTooLong, ListObjects, ObjectClass, ObjectContent, ObjectFilter,
+    ObjectId, ObjectInfo, RecordChange, RecordEvent, RefusalCode, SpkiSha256, UnixMillis,
 };
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use time::OffsetDateTime;
+use time::{Duration, OffsetDateTime};
 
 use crate::connection::UserClient;
 use crate::error::CliError;
 use crate::query::list_objects;
 
-/// Number of names that are recorded. More may not fit in an object.
-const MAX_NAMES: usize = 50;
+/// Total length of the names that are recorded, in bytes of JSON. More may not fit in an object.
+const MAX_NAMES_LEN: usize = 8192;
 
-/// The records of one CA.
-pub(crate) struct Registry {
-    /// A hash of the CA's key. A renewed certificate may spell its name differently.
-    ca: String,
-}
+/// Number of imported revocations in one object.
+const BATCH_SIZE: usize = 64;
 
-/// The record of a certificate.
-#[derive(Serialize, Deserialize)]
-pub(super) struct Entry {
-    /// In lower-case hexadecimal.
-    pub(super) serial: String,
-    pub(super) subject: String,
-    pub(super) names: Vec<String>,
-    pub(super) not_after: UnixMillis,
-    pub(super) revoked_at: Option<UnixMillis>,
-}
+/// How long the record of an issued certificate is kept after it has expired.
+const KEPT_AFTER_EXPIRY: Duration = Duration::days(30);
+
+/// Number of records that one request of [`Registry::prune`] examines.
+const PRUNE_SAMPLE: u16 = 32;
 
 const ISSUED: &str = "issued";
 const REVOKED: &str = "revoked";
+const CRL: &str = "crl";
+
+/// The records of one CA.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Registry {
+    /// A hash of the CA's key.
+    key: String,
+    /// A hash of the CA's normalized name. A renewed certificate may spell it differently.
+    name: String,
+}
+
+/// Records by serial number.
+pub(super) type Entries = BTreeMap<String, Entry>;
 
 impl Registry {
     pub(crate) fn new(ca: &Certificate) -> Result<Self, CliError> {
-        let identity = ca.public_key()?.spki();
-        Ok(Self { ca: HEXLOWER.encode(&digest(&SHA256, &identity).as_ref()[..16]) })
+        let key = HEXLOWER.encode(&hash(&ca.public_key()?.spki()));
+        Ok(Self { key, name: short_hash(&ca.normalized_subject()?) })
     }
 
     /// Records a new certificate. Returns a warning if that fails: the certificate is valid anyway,
     /// and may have consumed approvals.
     pub(crate) fn record(&self, store: &dyn ObjectStore, issued: &Certificate) -> Option<String> {
+        // If this fails, the next certificate tries again.
+        let _ = self.prune(store, issued.der());
         let added = Entry::new(issued).and_then(|entry| {
-            Ok(store.add(&self.object(ISSUED, &entry.serial, &json!(entry))?)?)
+            Ok(store.add(&self.object(ISSUED, &entry.serial, &self.encode(&entry))?)?)
         });
         added.err().map(|error| {
             format!(
-                "the CA has no record of this certificate, so only its file can revoke it: {error}"
+                "the CA has no record of this certificate, so keep its file to revoke it: {error}"
             )
         })
     }
 
-    /// Records a revocation, unless there is one, and returns the stored record.
-    pub(super) fn revoke(&self, engine: &UserClient, entry: Entry) -> Result<Entry, CliError> {
-        let entry = Entry { revoked_at: Some(millis(OffsetDateTime::now_utc())), ..entry };
-        engine.direct()?.add(&self.object(REVOKED, &entry.serial, &json!(entry))?)?;
-        let stored = self.revoked(engine)?.into_iter().find(|stored| stored.serial == entry.serial);
-        stored.ok_or(CliError::NotPerformed {
-            problem: "the object of this revocation was changed or deleted",
-            advice: Some("see hsm object list, and run the command again"),
-        })
-    }
-
-    /// Records that a revocation list is being written. As a change, this brings the engine up to
-    /// date, and fails on a machine that is cut off and may have missed a revocation.
-    pub(super) fn begin_list(&self, engine: &UserClient) -> Result<(), CliError> {
-        let now = json!(millis(OffsetDateTime::now_utc()));
-        engine.direct()?.put(&self.object("crl", "latest", &now)?)?;
+    /// Deletes records of expired certificates. It examines only a sample, which `seed` selects, so
+    /// that issuing does not slow down as the CA grows.
+    fn prune(&self, store: &dyn ObjectStore, seed: &[u8]) -> Result<(), CliError> {
+        let oldest = millis(OffsetDateTime::now_utc() - KEPT_AFTER_EXPIRY);
+        for after in [Some(ObjectId(hash(seed))), None] {
+            let which = ObjectFilter::WithId(id(ISSUED, &self.key)?);
+            let mut page = store.list(&ListObjects { which, after, limit: PRUNE_SAMPLE })?;
+            page.objects.retain(|it| decode(it).is_ok_and(|it: Entry| it.expired_before(oldest)));
+            store.delete_all(&page.objects)?;
+            if page.more {
+                break;
+            }
+        }
         Ok(())
     }
 
-    /// Returns the revoked certificates, ordered by serial number.
-    pub(super) fn revoked(&self, engine: &UserClient) -> Result<Vec<Entry>, CliError> {
-        self.read(engine, &[REVOKED])
+    /// Records a revocation, or that it is undone.
+    pub(super) fn set(&self, engine: &UserClient, entry: &Entry) -> Result<(), CliError> {
+        let store = engine.direct()?;
+        store.put(&self.object(REVOKED, &entry.serial, &self.encode(entry))?)?;
+        // Lets `has_revoked` find this CA by its name.
+        if !states(engine)?.iter().any(|state| state.ca == *self) {
+            store.add(&ListState::new(self).to_object()?)?;
+        }
+        let action = if entry.undone { "UnrevokeCertificate" } else { "RevokeCertificate" };
+        audit(
+            engine,
+            action,
+            &json!({ "ca": self, "serial": entry.serial, "reason": entry.reason }),
+        )
     }
 
-    /// Returns all known certificates, ordered by serial number.
-    pub(super) fn all(&self, engine: &UserClient) -> Result<Vec<Entry>, CliError> {
-        self.read(engine, &[REVOKED, ISSUED])
+    /// Adds the entries of `lists` that `known` lacks to it, and returns their number. They are
+    /// also recorded, except in a proposal.
+    pub(super) fn import(
+        &self,
+        engine: &UserClient,
+        lists: &[RevocationList],
+        known: &mut Entries,
+    ) -> Result<usize, CliError> {
+        let is_new = |entry: &Entry| {
+            known
+                .get(&entry.serial)
+                .is_none_or(|old| old.undone && old.revoked_at < entry.revoked_at)
+        };
+        let listed = lists.iter().flat_map(|list| &list.entries).map(Entry::from_revocation);
+        let mut new: Entries = listed.filter(is_new).map(|it| (it.serial.clone(), it)).collect();
+        if new.is_empty() {
+            return Ok(0);
+        }
+        let issued = self.read(engine, ISSUED)?;
+        for (serial, entry) in &mut new {
+            entry.not_after = issued.get(serial).and_then(|issued| issued.not_after);
+        }
+        let records: Vec<_> = new.values().map(|entry| self.encode(entry)).collect();
+        if !engine.proposes {
+            for batch in records.chunks(BATCH_SIZE).map(Value::from) {
+                let name = format!("list-{}", short_hash(&batch.to_string()));
+                engine.direct()?.put(&self.object(REVOKED, &name, &batch)?)?;
+            }
+            audit(engine, "ImportRevocations", &json!({ "ca": self, "entries": records.len() }))?;
+        }
+        known.append(&mut new);
+        Ok(records.len())
     }
 
-    /// Reads the records of these kinds. For each certificate, the first kind takes precedence.
-    fn read(&self, engine: &UserClient, kinds: &[&str]) -> Result<Vec<Entry>, CliError> {
-        let mut entries = BTreeMap::new();
-        for kind in kinds {
-            for object in list_objects(engine, &ObjectFilter::WithId(self.id(kind)?))? {
-                let entry: Entry =
-                    serde_json::from_slice(&object.content.value).map_err(|error| {
-                        CliError::Content {
-                            path: format!("object {}", object.id).into(),
-                            problem: format!("not the record of a certificate: {error}"),
-                            advice: Some("see hsm object show, and the audit log".to_owned()),
-                        }
-                    })?;
-                entries.entry(entry.serial.clone()).or_insert(entry);
+    /// Records that a revocation list is being processed. As a change, this brings the engine up to
+    /// date, and fails on a machine that is cut off and may have missed a revocation.
+    pub(super) fn begin_list(&self, engine: &UserClient) -> Result<(), CliError> {
+        let now = json!(millis(OffsetDateTime::now_utc()));
+        let label = format!("{CRL}:{}:latest", self.key);
+        engine.direct()?.put(&object(id(CRL, &self.key)?, label, &now)?)?;
+        Ok(())
+    }
+
+    pub(super) fn state(&self, engine: &UserClient) -> Result<ListState, CliError> {
+        let stored = states(engine)?.into_iter().find(|state| state.ca == *self);
+        Ok(stored.unwrap_or_else(|| ListState::new(self)))
+    }
+
+    /// Returns the revocations, including those that are undone.
+    pub(super) fn revocations(&self, engine: &UserClient) -> Result<Entries, CliError> {
+        self.read(engine, REVOKED)
+    }
+
+    /// Returns all known certificates.
+    pub(super) fn all(&self, engine: &UserClient) -> Result<Entries, CliError> {
+        let mut all = self.read(engine, ISSUED)?;
+        for (serial, mut entry) in self.revocations(engine)? {
+            if let Some(Entry { subject, names, not_after, .. }) = all.remove(&serial) {
+                entry = Entry { subject, names, not_after, ..entry };
+            }
+            all.insert(serial, entry);
+        }
+        Ok(all)
+    }
+
+    /// Returns whether one of the user's CAs has revoked a certificate of this chain. The chain
+    /// may lack the issuer's key, so this compares its name, the serial number and the expiry.
+    pub(super) fn has_revoked(engine: &UserClient, chain: &Certificate) -> Result<bool, CliError> {
+        let states = states(engine)?;
+        for der in chain.chain() {
+            let certificate = Certificate::from_pem(der)?;
+            if certificate.verify_issuer(&certificate).is_ok() {
+                continue;
+            }
+            let name = short_hash(&certificate.normalized_issuer()?);
+            let Entry { serial, not_after, .. } = Entry::new(&certificate)?;
+            for state in states.iter().filter(|state| state.ca.name == name) {
+                if let Some(entry) = state.ca.revocations(engine)?.get(&serial)
+                    && !entry.undone
+                    && entry.not_after.or(not_after) == not_after
+                {
+                    return Ok(true);
+                }
             }
         }
-        Ok(entries.into_values().collect())
+        Ok(false)
     }
 
-    fn id(&self, kind: &str) -> Result<GivenId, CliError> {
-        format!("{kind}:{}", self.ca).into_bytes().try_into().map_err(too_long)
+    /// Returns whether a CA with this key, under any name, has or may have unexpired certificates.
+    pub(crate) fn is_in_use(engine: &UserClient, key: SpkiSha256) -> Result<bool, CliError> {
+        let key = HEXLOWER.encode(&key.0[..16]);
+        let now = Some(millis(OffsetDateTime::now_utc()));
+        for kind in [ISSUED, REVOKED] {
+            if records(engine, kind, &key)?.iter().any(|entry| entry.not_after >= now) {
+                return Ok(true);
+            }
+        }
+        Ok(states(engine)?.iter().any(|it| it.ca.key == key && it.unrecorded_until >= now))
     }
 
-    fn object(&self, kind: &str, name: &str, value: &Value) -> Result<ObjectContent, CliError> {
-        Ok(ObjectContent {
-            class: ObjectClass::Data,
-            id: self.id(kind)?,
-            label: format!("{kind}:{}:{name}", self.ca).try_into().map_err(too_long)?,
-            value: value.to_string().into_bytes(),
-            attributes: Vec::new(),
-        })
+    /// Reads the newest record of this kind for each certificate.
+    fn read(&self, engine: &UserClient, kind: &str) -> Result<Entries, CliError> {
+        let mut entries = Entries::new();
+        for entry in records(engine, kind, &self.key)? {
+            if entry.issuer.as_ref().is_none_or(|name| *name == self.name) {
+                entries.insert(entry.serial.clone(), entry);
+            }
+        }
+        Ok(entries)
     }
+
+    fn encode(&self, entry: &Entry) -> Value {
+        json!(Entry { issuer: Some(self.name.clone()), ..entry.clone() })
+    }
+
+    fn object(&self, kind: &str, item: &str, value: &Value) -> Result<ObjectContent, CliError> {
+        object(id(kind, &self.key)?, format!("{kind}:{}:{item}:{}", self.key, self.name), value)
+    }
+}
+
+/// The record of a certificate.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Entry {
+    /// In lower-case hexadecimal.
+    pub(super) serial: String,
+    pub(super) subject: String,
+    pub(super) names: Vec<String>,
+    /// `None` if only the serial number is known.
+    pub(super) not_after: Option<UnixMillis>,
+    pub(super) revoked_at: Option<UnixMillis>,
+    /// The reason code of RFC 5280.
+    #[serde(default)]
+    pub(super) reason: u8,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) invalid_since: Option<UnixMillis>,
+    /// Whether the revocation is undone. The record stays, so that no old list brings it back.
+    #[serde(default)]
+    pub(super) undone: bool,
+    /// The hash of the CA's name. Records of 0.4.0 have none, and apply to all CAs with the key.
+    pub(super) issuer: Option<String>,
 }
 
 impl Entry {
     pub(super) fn new(certificate: &Certificate) -> Result<Self, CliError> {
         let summary = certificate.summary()?;
+        let mut length = 0;
+        let fits = |name: &String| {
+            length += json!(name).to_string().len() + 1;
+            length <= MAX_NAMES_LEN
+        };
         Ok(Self {
             serial: HEXLOWER.encode(&summary.serial),
             subject: summary.subject,
-            names: summary.names.into_iter().take(MAX_NAMES).collect(),
-            not_after: millis(summary.not_after),
-            revoked_at: None,
+            names: summary.names.into_iter().take_while(fits).collect(),
+            not_after: Some(millis(summary.not_after)),
+            ..Self::default()
         })
     }
+
+    fn from_revocation(revocation: &Revocation) -> Self {
+        Self {
+            serial: HEXLOWER.encode(&revocation.serial),
+            revoked_at: Some(millis(revocation.time)),
+            reason: revocation.reason,
+            invalid_since: revocation.invalid_since.map(millis),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn to_revocation(&self) -> Result<Revocation, CliError> {
+        let serial = HEXLOWER.decode(self.serial.as_bytes()).ok();
+        let Some((serial, time)) = serial.zip(self.revoked_at.and_then(date_time)) else {
+            return Err(CliError::Content {
+                path: format!("the revocation of {}", self.serial).into(),
+                problem: "its serial number or time is invalid".to_owned(),
+                advice: Some("see hsm object list, and the audit log".to_owned()),
+            });
+        };
+        let mut revocation = Revocation::new(serial, time);
+        revocation.reason = self.reason;
+        revocation.invalid_since = self.invalid_since.and_then(date_time);
+        Ok(revocation)
+    }
+
+    pub(super) fn is_revoked(&self) -> bool {
+        self.revoked_at.is_some() && !self.undone
+    }
+
+    pub(super) fn expired_before(&self, time: UnixMillis) -> bool {
+        self.not_after.is_some_and(|end| end < time)
+    }
+}
+
+/// The record of a CA's earlier lists.
+#[derive(Serialize, Deserialize)]
+pub(super) struct ListState {
+    ca: Registry,
+    /// The highest CRL number so far.
+    pub(super) number: [u8; 20],
+    /// The start of the list with that number.
+    pub(super) this_update: Option<UnixMillis>,
+    /// Whether `hsm cert crl` has signed a list.
+    pub(super) has_signed: bool,
+    /// The time of the cluster's last restore before that list.
+    pub(super) restored_at: Option<UnixMillis>,
+    /// Until when certificates without a record may be valid.
+    pub(super) unrecorded_until: Option<UnixMillis>,
+}
+
+impl ListState {
+    fn new(ca: &Registry) -> Self {
+        Self {
+            ca: ca.clone(),
+            number: [0; 20],
+            this_update: None,
+            has_signed: false,
+            restored_at: None,
+            unrecorded_until: None,
+        }
+    }
+
+    /// Makes later lists follow this one.
+    pub(super) fn observe(&mut self, list: &RevocationList) {
+        let observed = (list.number, Some(millis(list.this_update)));
+        (self.number, self.this_update) = observed.max((self.number, self.this_update));
+    }
+
+    pub(super) fn save(&self, engine: &UserClient) -> Result<(), CliError> {
+        engine.direct()?.put(&self.to_object()?)?;
+        Ok(())
+    }
+
+    fn to_object(&self) -> Result<ObjectContent, CliError> {
+        Ok(ObjectContent { id: id(CRL, "state")?, ..self.ca.object(CRL, "state", &json!(self))? })
+    }
+}
+
+/// Returns the states of all the user's CAs.
+fn states(engine: &UserClient) -> Result<Vec<ListState>, CliError> {
+    list_objects(engine, &ObjectFilter::WithId(id(CRL, "state")?))?.iter().map(decode).collect()
+}
+
+/// Returns a key's records of one kind, in the order in which they were written.
+fn records(engine: &UserClient, kind: &str, key: &str) -> Result<Vec<Entry>, CliError> {
+    let mut objects = list_objects(engine, &ObjectFilter::WithId(id(kind, key)?))?;
+    objects.sort_by_key(|object| object.version);
+    let mut entries = Vec::new();
+    for object in &objects {
+        match object.content.value.first() {
+            Some(b'[') => entries.extend(decode::<Vec<Entry>>(object)?),
+            _ => entries.push(decode(object)?),
+        }
+    }
+    Ok(entries)
+}
+
+fn decode<T: DeserializeOwned>(object: &ObjectInfo) -> Result<T, CliError> {
+    serde_json::from_slice(&object.content.value).map_err(|error| CliError::Content {
+        path: format!("object {}", object.id).into(),
+        problem: format!("not the record of a CA: {error}"),
+        advice: Some("see hsm object show, and the audit log".to_owned()),
+    })
+}
+
+/// Names the action in the audit log, where the engine itself records only a changed object.
+fn audit(engine: &UserClient, action: &str, parameters: &Value) -> Result<(), CliError> {
+    let parameters = &parameters.to_string();
+    let context = AuditContext { service: "ca", action, parameters, ..AuditContext::default() };
+    match engine.call(&RecordChange::new(RecordEvent { context, error: "" })) {
+        Err(error) if error.is_refusal(RefusalCode::UnknownOperation) => Ok(()),
+        recorded => recorded.map(drop),
+    }
+}
+
+fn id(kind: &str, scope: &str) -> Result<GivenId, CliError> {
+    format!("{kind}:{scope}").into_bytes().try_into().map_err(too_long)
+}
+
+fn object(id: GivenId, label: String, value: &Value) -> Result<ObjectContent, CliError> {
+    Ok(ObjectContent {
+        class: ObjectClass::Data,
+        id,
+        label: label.try_into().map_err(too_long)?,
+        value: value.to_string().into_bytes(),
+        attributes: Vec::new(),
+    })
+}
+
+fn hash(bytes: &[u8]) -> [u8; 16] {
+    let hash = digest(&SHA256, bytes);
+    core::array::from_fn(|index| hash.as_ref()[index])
+}
+
+fn short_hash(text: &str) -> String {
+    HEXLOWER.encode(&hash(text.as_bytes())[..8])
 }
 
 pub(super) fn millis(time: OffsetDateTime) -> UnixMillis {
     UnixMillis(u64::try_from(time.unix_timestamp()).unwrap_or(0) * 1000)
+}
+
+pub(super) fn date_time(time: UnixMillis) -> Option<OffsetDateTime> {
+    OffsetDateTime::from_unix_timestamp(i64::try_from(time.0 / 1000).ok()?).ok()
 }
 
 fn too_long(error: GivenNameTooLong) -> CliError {

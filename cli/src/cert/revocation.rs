@@ -1,26 +1,22 @@
-//! `hsm cert list`, `revoke` and `crl`.
+//! `hsm cert list`, `revoke` and `unrevoke`.
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use clap::Args;
-use data_encoding::HEXLOWER;
-use hsm_certs::{Certificate, Days, Issuer};
+use clap::{Args, ValueEnum};
+use hsm_certs::{Certificate, Issuer};
+use keycore_wire::{KeyInfo, UnixMillis};
 use serde_json::{Value, json};
-use time::{Duration, OffsetDateTime};
+use time::OffsetDateTime;
 
 use super::read;
 use super::registry::{Entry, Registry, millis};
-use super::signing::{load_key, sign};
+use super::signing::load_key;
 use crate::connection::{Connection, UserClient, list_users};
 use crate::error::CliError;
-use crate::file::OutputFile;
 use crate::key_argument::KeyArgument;
 use crate::output::{Output, table, timestamp};
 
-/// How long a revoked certificate stays in the lists after it has expired (RFC 5280, section 3.3).
-const LISTED_AFTER_EXPIRY: Duration = Duration::days(400);
+const SERIAL_ADVICE: &str = "copy it from hsm cert list, or from openssl x509 -noout -serial";
 
 #[derive(Args)]
 pub(crate) struct Authority {
@@ -29,7 +25,7 @@ pub(crate) struct Authority {
     issuer: PathBuf,
     /// The CA's key
     #[arg(long, value_name = "KEY")]
-    issuer_key: KeyArgument,
+    pub(super) issuer_key: KeyArgument,
 }
 
 #[derive(Args)]
@@ -40,48 +36,69 @@ pub(crate) struct Revoke {
     /// The certificate, which need not be in that list
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
+    /// Revoke the serial number even if the CA has no record of it
+    #[arg(long, conflicts_with = "file")]
+    unknown: bool,
+    /// The reason that revocation lists state; it replaces that of an earlier revocation
+    #[arg(long, value_enum)]
+    reason: Option<Reason>,
     #[command(flatten)]
     authority: Authority,
 }
 
 #[derive(Args)]
-pub(crate) struct Crl {
+pub(crate) struct Unrevoke {
+    /// Serial number in hexadecimal, as hsm cert list shows it
+    #[arg(long, value_name = "HEX")]
+    serial: String,
     #[command(flatten)]
     authority: Authority,
-    /// Lifetime of the list. Once it has expired, the proxy refuses all clients of this CA
-    #[arg(long, default_value = "30")]
-    days: Days,
-    #[command(flatten)]
-    out: OutputFile,
+}
+
+/// The reason codes of RFC 5280, section 5.3.1.
+#[derive(Clone, Copy, ValueEnum)]
+enum Reason {
+    Unspecified = 0,
+    KeyCompromise = 1,
+    CaCompromise = 2,
+    AffiliationChanged = 3,
+    Superseded = 4,
+    CessationOfOperation = 5,
+    CertificateHold = 6,
+    PrivilegeWithdrawn = 9,
+    // Only for attribute certificates, but an imported list may have it.
+    #[value(hide = true)]
+    AaCompromise = 10,
 }
 
 impl Authority {
     pub(super) fn list(&self, connection: &Connection) -> Result<Output, CliError> {
-        let mut entries =
+        let entries =
             connection.as_user(|engine| Registry::new(&self.certificate(engine)?)?.all(engine))?;
+        let mut entries: Vec<_> = entries.into_values().collect();
         entries.sort_by_key(|entry| entry.not_after);
         let row = |entry: &Entry| {
             [
                 entry.serial.clone(),
                 state(entry).to_owned(),
-                timestamp(entry.not_after),
+                entry.not_after.map_or_else(|| "unknown".to_owned(), timestamp),
                 entry.subject.clone(),
                 entry.names.join(","),
+                reason(entry).unwrap_or_default(),
             ]
         };
         let rows: Vec<_> = entries.iter().map(row).collect();
         Ok(Output::new(
-            table(["SERIAL", "STATE", "EXPIRES", "SUBJECT", "NAMES"], &rows),
+            table(["SERIAL", "STATE", "EXPIRES", "SUBJECT", "NAMES", "REASON"], &rows),
             json!({ "certificates": entries.iter().map(to_json).collect::<Value>() }),
         ))
     }
 
     /// Returns the CA's certificate, if the user owns its key. Users can't see each other's
     /// records, so any other user's list would lack revocations.
-    fn certificate(&self, engine: &UserClient) -> Result<Certificate, CliError> {
+    pub(super) fn certificate(&self, engine: &UserClient) -> Result<Certificate, CliError> {
         let key = load_key(engine, &self.issuer_key)?;
-        let users = list_users(|page| engine.call(page))?;
-        if !users.iter().any(|user| user.id == key.info().owner && user.name == engine.user) {
+        if !is_owner(engine, key.info())? {
             return Err(CliError::NotPerformed {
                 problem: "the CA's records belong to the owner of its key",
                 advice: Some("run this command as that user"),
@@ -96,23 +113,31 @@ impl Revoke {
         let entry = connection.as_user(|engine| {
             let ca = self.authority.certificate(engine)?;
             let registry = Registry::new(&ca)?;
-            let entry = if let Some(path) = &self.file {
+            let mut entry = if let Some(path) = &self.file {
                 let certificate = read(path, |pem| {
                     let certificate = Certificate::from_pem(pem)?;
                     certificate.verify_issuer(&ca).map(|()| certificate)
                 })?;
                 check_revocable(&certificate, &ca)?;
-                Entry::new(&certificate)?
+                let Entry { serial, subject, names, not_after, .. } = Entry::new(&certificate)?;
+                let earlier = registry.revocations(engine)?.remove(&serial).unwrap_or_default();
+                Entry { serial, subject, names, not_after, ..earlier }
             } else {
-                let serial = self.serial.as_deref().unwrap_or_default().replace(':', "");
-                let mut known = registry.all(engine)?.into_iter();
-                let found = known.find(|entry| entry.serial.eq_ignore_ascii_case(&serial));
-                found.ok_or(CliError::NotPerformed {
-                    problem: "this CA has no record of that serial number",
-                    advice: Some("see hsm cert list, or specify the certificate with --file"),
-                })?
+                let serial = parse_serial(self.serial.as_deref().unwrap_or_default())?;
+                match registry.all(engine)?.remove(&serial) {
+                    Some(entry) => entry,
+                    None => self.unknown_entry(serial)?,
+                }
             };
-            registry.revoke(engine, entry)
+            if !entry.is_revoked() {
+                // Only its later time distinguishes this revocation from one that was undone.
+                let earliest = entry.revoked_at.map(|time| UnixMillis(time.0.saturating_add(1000)));
+                let revoked_at = earliest.max(Some(millis(OffsetDateTime::now_utc())));
+                entry =
+                    Entry { revoked_at, reason: 0, invalid_since: None, undone: false, ..entry };
+            }
+            entry.reason = self.reason.map_or(entry.reason, |reason| reason as u8);
+            registry.set(engine, &entry).map(|()| entry)
         })?;
         let text = format!("revoked {} {}", entry.serial, entry.subject);
         Ok(Output::new(text.trim_end(), to_json(&entry)).note(
@@ -120,43 +145,85 @@ impl Revoke {
              at tcp:// read no such list.",
         ))
     }
+
+    fn unknown_entry(&self, serial: String) -> Result<Entry, CliError> {
+        let (problem, advice) = if !self.unknown {
+            (
+                "this CA has no record of that serial number",
+                "see hsm cert list, or specify the certificate with --file; if the number is \
+                 right, add --unknown",
+            )
+        } else if serial.len() + usize::from(serial.as_str() >= "8") > 40 {
+            // A verifier may reject the whole list for such an entry. The sign needs a bit, too.
+            ("a serial number has at most 20 bytes", SERIAL_ADVICE)
+        } else {
+            return Ok(Entry { serial, ..Entry::default() });
+        };
+        Err(CliError::NotPerformed { problem, advice: Some(advice) })
+    }
 }
 
-impl Crl {
+impl Unrevoke {
     pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
-        self.out.check()?;
-        let (pem, count) = connection.as_user(|engine| {
-            let ca = self.authority.certificate(engine)?;
-            let registry = Registry::new(&ca)?;
-            if !engine.proposes {
-                registry.begin_list(engine)?;
-            }
-            let entries = registry.revoked(engine)?;
-            sign(engine, &self.authority.issuer_key, Some(self.days), &|key, now| {
-                let oldest = millis(now - LISTED_AFTER_EXPIRY);
-                let listed = entries.iter().filter(|entry| entry.not_after >= oldest);
-                let listed: Vec<_> = listed.map(revocation).collect::<Result<_, _>>()?;
-                // The number grows with the time, and within a second with each revocation.
-                let number = millis(now).0 * 1000 + entries.len() as u64;
-                let issuer = Issuer::new(ca.chain_pem().as_bytes(), key)?;
-                Ok((issuer.revocation_list(&listed, number, now, self.days)?, listed.len()))
-            })
+        let serial = parse_serial(&self.serial)?;
+        let entry = connection.as_user(|engine| {
+            let registry = Registry::new(&self.authority.certificate(engine)?)?;
+            let found = registry.all(engine)?.remove(&serial).filter(|it| it.revoked_at.is_some());
+            let mut entry = found.ok_or(CliError::NotPerformed {
+                problem: "this CA has no record of that revocation",
+                advice: Some("see hsm cert list; if only a list has it, run hsm cert import-crl"),
+            })?;
+            entry.undone = true;
+            registry.set(engine, &entry).map(|()| entry)
         })?;
-        let output =
-            self.out.write("the revocation list", &pem, json!({ "crl": pem, "revoked": count }))?;
-        // A list is public. With a strict umask, the proxy would keep using the previous one.
-        let is_written =
-            |path: &&Path| path.is_file() && fs::read(path).is_ok_and(|it| it == pem.as_bytes());
-        let shared = self
-            .out
-            .file()
-            .filter(is_written)
-            .map(|path| fs::set_permissions(path, Permissions::from_mode(0o644)));
-        Ok(match shared {
-            Some(Err(error)) => output.note(format!("hsm: warning: can't set mode 0644: {error}")),
-            _ => output,
-        })
+        let text = format!("undid the revocation of {serial} {}", entry.subject);
+        Ok(Output::new(text.trim_end(), to_json(&entry))
+            .note("It is accepted again once you install a new revocation list: hsm cert crl."))
     }
+}
+
+/// Records a new certificate of `ca`. Returns whether that has succeeded, and any warnings.
+pub(super) fn record_issue(
+    engine: &UserClient,
+    (ca, key): (&Certificate, &KeyInfo),
+    issued: &Certificate,
+) -> Result<(bool, Vec<String>), CliError> {
+    let unrecorded = match is_owner(engine, key) {
+        Ok(true) => Registry::new(ca)?.record(engine.direct()?, issued),
+        Ok(false) => Some(
+            "the CA has no record of this certificate, because another user owns its key; keep \
+             the file, so that the owner can revoke it"
+                .to_owned(),
+        ),
+        Err(error) => Some(format!("the CA has no record of this certificate: {error}")),
+    };
+    let revoked = match Registry::has_revoked(engine, ca) {
+        Ok(is_revoked) => is_revoked.then(|| {
+            "the issuer or a CA above it is revoked, so verifiers will refuse this certificate; \
+             use another CA"
+                .to_owned()
+        }),
+        Err(error) => Some(format!("can't check whether the issuer is revoked: {error}")),
+    };
+    Ok((unrecorded.is_none(), unrecorded.into_iter().chain(revoked).collect()))
+}
+
+fn is_owner(engine: &UserClient, key: &KeyInfo) -> Result<bool, CliError> {
+    let users = list_users(|page| engine.call(page))?;
+    Ok(users.iter().any(|user| user.id == key.owner && user.name == engine.user))
+}
+
+/// Returns a serial number as the records spell it.
+fn parse_serial(text: &str) -> Result<String, CliError> {
+    let digits = text.replace(':', "").to_ascii_lowercase();
+    if digits.is_empty() || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return Err(CliError::NotPerformed {
+            problem: "the serial number is not hexadecimal",
+            advice: Some(SERIAL_ADVICE),
+        });
+    }
+    let digits = digits.trim_start_matches('0');
+    Ok(format!("{digits:0>width$}", width = digits.len().max(1).next_multiple_of(2)))
 }
 
 /// Refuses a file whose revocation would leave one of its certificates valid.
@@ -177,22 +244,17 @@ fn check_revocable(certificate: &Certificate, ca: &Certificate) -> Result<(), Cl
     Err(CliError::NotPerformed { problem, advice: Some(advice) })
 }
 
-/// Returns the serial number and the time of a revocation.
-fn revocation(entry: &Entry) -> Result<(Vec<u8>, OffsetDateTime), CliError> {
-    let seconds = entry.revoked_at.and_then(|time| i64::try_from(time.0 / 1000).ok());
-    let time = seconds.and_then(|seconds| OffsetDateTime::from_unix_timestamp(seconds).ok());
-    HEXLOWER.decode(entry.serial.as_bytes()).ok().zip(time).ok_or_else(|| CliError::Content {
-        path: format!("the revocation of {}", entry.serial).into(),
-        problem: "its serial number or time is invalid".to_owned(),
-        advice: Some("see hsm object list, and the audit log".to_owned()),
-    })
+fn reason(entry: &Entry) -> Option<String> {
+    let mut reasons = Reason::value_variants().iter();
+    let reason = reasons.find(|reason| entry.is_revoked() && **reason as u8 == entry.reason)?;
+    Some(reason.to_possible_value()?.get_name().to_owned())
 }
 
 fn state(entry: &Entry) -> &'static str {
-    match entry.revoked_at {
-        Some(_) => "revoked",
-        None if entry.not_after < millis(OffsetDateTime::now_utc()) => "expired",
-        None => "valid",
+    match entry.is_revoked() {
+        true => "revoked",
+        false if entry.expired_before(millis(OffsetDateTime::now_utc())) => "expired",
+        false => "valid",
     }
 }
 
@@ -202,7 +264,8 @@ fn to_json(entry: &Entry) -> Value {
         "state": state(entry),
         "subject": entry.subject,
         "names": entry.names,
-        "not_after": timestamp(entry.not_after),
-        "revoked_at": entry.revoked_at.map(timestamp),
+        "not_after": entry.not_after.map(timestamp),
+        "revoked_at": entry.revoked_at.filter(|_| !entry.undone).map(timestamp),
+        "reason": reason(entry),
     })
 }

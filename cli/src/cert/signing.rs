@@ -10,8 +10,8 @@ use data_encoding::HEXLOWER;
 use hsm_certs::{Days, RemoteKey, RemoteSigner, Validity};
 use keycore_client::Error;
 use keycore_wire::{
-    KeyId, MAX_SIGN_MESSAGE, PublicKey, QuorumListOwn, QuorumToken, Refusal, RefusalCode, Sign,
-    SignData, SignatureScheme,
+    EcdsaEncoding, HashAlgorithm, KeyId, MAX_SIGN_MESSAGE, PublicKey, QuorumListOwn, QuorumToken,
+    Refusal, RefusalCode, Sign, SignAlgorithm, SignData, SignUploaded, SignatureScheme,
 };
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -88,28 +88,43 @@ impl<'a> Signer<'a> {
         scheme: SignatureScheme,
         message: &[u8],
     ) -> Result<Vec<u8>, CliError> {
-        let hash = match scheme {
-            SignatureScheme::EcdsaP256Sha256 | SignatureScheme::RsaPkcs1Sha256 => Some(&SHA256),
-            SignatureScheme::EcdsaP384Sha384 => Some(&SHA384),
-            SignatureScheme::EcdsaP521Sha512 => Some(&SHA512),
-            _ => None,
+        let ecdsa = |hash| SignAlgorithm::Ecdsa(hash, EcdsaEncoding::Der);
+        let (algorithm, hash) = match scheme {
+            SignatureScheme::RsaPkcs1Sha256 => {
+                (SignAlgorithm::RsaPkcs1(HashAlgorithm::Sha256), Some(&SHA256))
+            }
+            SignatureScheme::EcdsaP256Sha256 => (ecdsa(HashAlgorithm::Sha256), Some(&SHA256)),
+            SignatureScheme::EcdsaP384Sha384 => (ecdsa(HashAlgorithm::Sha384), Some(&SHA384)),
+            SignatureScheme::EcdsaP521Sha512 => (ecdsa(HashAlgorithm::Sha512), Some(&SHA512)),
+            SignatureScheme::Ed25519 => (SignAlgorithm::Ed25519, None),
+            // `RemoteKey` uses no other schemes.
+            _ => (SignAlgorithm::MlDsa, None),
         };
         // A long revocation list is hashed here, unless approvers have to see it.
-        let signed = match hash
-            .filter(|_| message.len() > MAX_SIGN_MESSAGE && !self.engine.proposes)
-        {
+        let signed = match hash.filter(|_| !self.engine.proposes && self.proposal.is_none()) {
+            _ if message.len() <= MAX_SIGN_MESSAGE => {
+                self.engine.call(&Sign { key, scheme, message })
+            }
             Some(hash) => {
                 let data = digest(hash, message);
                 let mechanism = scheme.mechanism();
                 self.engine.call(&SignData { key, mechanism, prehashed: true, data: data.as_ref() })
             }
-            None => self.engine.call(&Sign { key, scheme, message }),
+            None => {
+                self.engine.upload(message)?;
+                let mut sha256 = [0; 32];
+                sha256.copy_from_slice(digest(&SHA256, message).as_ref());
+                self.engine.call(&SignUploaded { key, algorithm, sha256 })
+            }
         };
         match signed {
             Err(CliError::Proposed(token)) if field(&token, "signs").is_none() => {
                 Err(CliError::NotPerformed {
                     problem: "this engine can't show approvers what would be signed",
-                    advice: Some("upgrade the engines, and don't approve the token that it lists"),
+                    advice: Some(
+                        "don't approve the token that it lists. Upgrade the engines, unless this \
+                         is a revocation list of more than 4 MiB, which no engine shows",
+                    ),
                 })
             }
             signed => Ok(signed?.bytes),

@@ -12,6 +12,7 @@ use keycore_wire::{
 };
 use serde_json::json;
 
+use super::ca_guard::CaGuard;
 use super::family::report_trusted;
 use super::flag::Flag;
 use super::versions::{OlderVersions, fetch_versions};
@@ -55,6 +56,7 @@ pub(super) fn set_attribute(
     engine: &UserClient,
     key: &KeyArgument,
     change: &Change,
+    guard: &CaGuard,
 ) -> Result<Output, CliError> {
     const REPEAT: &str = "Repeat the command with id:ID for each of them.";
     let report = |changed, advice| -> Result<Output, CliError> {
@@ -78,6 +80,7 @@ pub(super) fn set_attribute(
         // Only admins set `trusted`. They may not look up keys, so skip the lookup, which would be
         // audited as a denied request.
         (AttributeChange::Set(Attribute::Trusted, _), KeySelector::Id(id)) => *id,
+        (AttributeChange::Set(Attribute::Sign, false), _) => guard.resolve_id(engine, key)?,
         _ => resolve_id(engine, key)?,
     };
     let advice = match change {
@@ -163,8 +166,9 @@ pub(super) fn rotate(
     engine: &UserClient,
     key: &KeyArgument,
     grace: GracePeriod,
+    guard: &CaGuard,
 ) -> Result<Output, CliError> {
-    let key = resolve_id(engine, key)?;
+    let key = guard.resolve_id(engine, key)?;
     crate::kms::check_grace_period_allowed(engine, key)?;
     let idempotency_key = idempotency_key()?;
     let grace_secs = grace.seconds;

@@ -11,6 +11,7 @@ use keycore_wire::{
 };
 use serde_json::{Value, json};
 
+use super::ca_guard::CaGuard;
 use super::manage::{GracePeriod, resolve_id};
 use super::view::{describe_state, details_with_state, view_with_state};
 use crate::connection::{Connection, UserClient};
@@ -54,6 +55,8 @@ pub(crate) enum VersionsCommand {
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
+        guard: CaGuard,
+        #[command(flatten)]
         wait: Wait,
     },
     /// Cancel a key's scheduled deletion; the key stays disabled
@@ -73,7 +76,7 @@ impl VersionsCommand {
             Self::Enable { key, wait } => {
                 wait.as_user(connection, |engine| set_state(engine, key, StateChange::Enable))
             }
-            Self::ScheduleDeletion { key, after, yes, wait } => {
+            Self::ScheduleDeletion { key, after, yes, guard, wait } => {
                 if after.is_zero() {
                     connection.confirm(
                         *yes,
@@ -82,7 +85,9 @@ impl VersionsCommand {
                     )?;
                 }
                 let change = StateChange::ScheduleDeletion { after_secs: after.seconds };
-                wait.as_user(connection, |engine| set_state(engine, key, change))
+                wait.as_user(connection, |engine| {
+                    set_state(engine, &guard.resolve_id(engine, key)?.into(), change)
+                })
             }
             Self::CancelDeletion { key } => {
                 connection.as_user(|engine| set_state(engine, key, StateChange::CancelDeletion))
@@ -171,8 +176,12 @@ pub(super) fn with_state(
     })
 }
 
-pub(super) fn rotate_and_keep(engine: &UserClient, key: &KeyArgument) -> Result<Output, CliError> {
-    let key = resolve_id(engine, key)?;
+pub(super) fn rotate_and_keep(
+    engine: &UserClient,
+    key: &KeyArgument,
+    guard: &CaGuard,
+) -> Result<Output, CliError> {
+    let key = guard.resolve_id(engine, key)?;
     let new_key = engine.call(&RotateAndKeep { idempotency_key: idempotency_key()?, key })?;
     let state = KeyState::Enabled;
     let place = device_key(engine, &new_key)?;

@@ -45,7 +45,7 @@ pub(crate) fn create(
             return replay(created.content, &request.content);
         }
         user_index::check_exists(txn, owner)?;
-        check_limits(txn, engine, owner)?;
+        check_limits(txn, engine, owner, &request.content)?;
         let info = ObjectInfo {
             id: ObjectId(id),
             owner,
@@ -256,14 +256,26 @@ fn check_length(content: &ObjectContent) -> Result<(), Denial> {
 }
 
 /// Checks that the owner may have one more object.
-fn check_limits(txn: &mut Transaction<'_>, engine: &Engine, owner: UserId) -> Result<(), Denial> {
+fn check_limits(
+    txn: &mut Transaction<'_>,
+    engine: &Engine,
+    owner: UserId,
+    content: &ObjectContent,
+) -> Result<(), Denial> {
     let group = owner_group(txn.keys(), owner);
     for (group, max, scope_name) in [
         (None, engine.options.max_objects, "the cluster"),
         (Some(&group), engine.options.max_user_objects, "the user"),
     ] {
+        // A CA's routine records leave room for other objects, and no other object takes the room
+        // for revocations.
+        let (max, scope) = match content.label.as_str().split_once(':') {
+            Some(("issued", _)) => (max - max.div_ceil(10), " for recording issued certificates"),
+            Some(("revoked" | "crl", _)) => (max.saturating_mul(2), " for revocations"),
+            _ => (max, ""),
+        };
         if txn.count::<StoredObject>(group)? >= max {
-            let detail = format!("{scope_name} has {max} objects, which is the limit");
+            let detail = format!("{scope_name} has {max} objects, which is the limit{scope}");
             return Err(Denial::new(RefusalCode::LimitReached, detail));
         }
     }

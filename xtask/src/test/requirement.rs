@@ -131,6 +131,7 @@ static SECOND_TIER: &[Requirement] = &[
     programs("chromium", &["chromium"], &["chromium"]),
     programs("cryptsetup", &["cryptsetup-bin"], &["cryptsetup"]),
     programs("docker-registry", &["docker-registry"], &["docker-registry"]),
+    programs("easy-rsa", &["easy-rsa"], &["/usr/share/easy-rsa/easyrsa"]),
     programs("etcd", &["etcd-server", "etcd-client"], &["etcd", "etcdctl"]),
     programs("faketime", &["faketime"], &["faketime"]),
     programs("git", &["git"], &["git"]),
@@ -261,6 +262,8 @@ static MANUAL: &[Requirement] = &[
         &["golang-golang-x-net-dev"],
         &["/usr/share/gocode/src/golang.org/x/net/http2/h2c/h2c.go"],
     ),
+    // Neither Debian nor conda-forge has it.
+    programs("fluent-bit", &[], &["fluent-bit"]),
     programs("mmdebstrap", &["mmdebstrap"], &["mmdebstrap"]),
     programs("opencryptoki", &["opencryptoki"], &["pkcsslotd"]),
     Requirement { name: "traefik", kind: Kind::Conda(&[("traefik", "3.7.1")]) },
@@ -343,6 +346,7 @@ impl Requirement {
     /// Describes what is missing, or how to get it.
     pub(super) fn advice(&self) -> String {
         match self.kind {
+            Kind::Programs { packages: [], .. } => "not in PATH".into(),
             Kind::Programs { packages, .. } | Kind::Modules { packages, .. } => {
                 format!("not installed (Debian: apt install {})", packages.join(" "))
             }

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
 use keycore_wire::{
-    Effect, Operation, QuorumApprove, QuorumPropose, Request, UserId, WrapKey, WrapKeyFor,
+    CreateObject, DeleteObject, Effect, Operation, QuorumApprove, QuorumPropose, ReplaceObject,
+    Request, UserId, WrapKey, WrapKeyFor,
 };
 use serde::{Deserialize, Serialize};
 
@@ -79,6 +80,13 @@ fn is_routine(entry: &Entry<'_>) -> bool {
             .contains(&entry.opcode)
 }
 
+/// Whether the entry is about a CA's record of a revocation, which issuing must not evict. Only the
+/// detail has an object's class and label.
+fn is_revocation(entry: &Entry<'_>) -> bool {
+    [CreateObject::OPCODE, ReplaceObject::OPCODE, DeleteObject::OPCODE].contains(&entry.opcode)
+        && entry.detail.contains(", data \"revoked:")
+}
+
 /// Decodes the records of a file, each with its bytes.
 pub(super) fn records(mut rest: &[u8], replica: u16) -> impl Iterator<Item = (Record<'_>, &[u8])> {
     core::iter::from_fn(move || {
@@ -109,7 +117,8 @@ pub(super) fn trim(owner: Owner, bytes: &mut Vec<u8>, since_micros: u64) -> u64 
             let said = (owner != Owner::Unauthenticated)
                 .then_some((context.said.principal, context.said.action));
             let groups = if is_done && !is_routine(&entry) { &mut lasting } else { &mut routine };
-            let group = (user, entry.operation, said, is_done, entry.outcome == Outcome::Begun);
+            let action = (entry.operation, is_revocation(&entry));
+            let group = (user, action, said, is_done, entry.outcome == Outcome::Begun);
             let (size, positions) = groups.entry(group).or_default();
             *size += record.len();
             positions.push_back(kept.len());

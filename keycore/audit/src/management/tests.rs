@@ -225,6 +225,27 @@ fn no_flood_evicts_the_only_record_of_any_operation() {
 }
 
 #[test]
+fn issuing_does_not_evict_a_revocation() {
+    let [revoked, issued] = ["revoked", "issued"].map(|kind| {
+        let content = keycore_wire::ObjectContent {
+            class: keycore_wire::ObjectClass::Data,
+            id: vec![0; 100].try_into().unwrap(),
+            label: format!("{kind}:{:0200}", 1).try_into().unwrap(),
+            value: Vec::new(),
+            attributes: Vec::new(),
+        };
+        content.describe().print(|_| [0; 32])
+    });
+    let creation = |detail| Entry { opcode: 0x50, detail, ..change(1, "CreateObject") };
+    let mut fixture = Fixture::new();
+    fixture.append(1, &creation(&revoked));
+    fixture.append(MAX_FILE_LEN / issued.len(), &creation(&issued));
+    fixture.cycle().unwrap();
+    let kept = fixture.kept();
+    assert_eq!((kept.records[0].sequence(), kept.evicted.len()), (1, 1));
+}
+
+#[test]
 fn further_users_share_a_file() {
     let mut fixture = Fixture::new();
     let users = index::MAX_USERS + 3;
@@ -416,4 +437,19 @@ fn segments_that_are_damaged_after_they_were_copied_are_kept_within_a_bound() {
         assert_eq!(kept_in.map(|path| fs::read_to_string(path).unwrap()).as_deref(), expected);
     }
     assert_eq!(fixture.operations(), ["DeleteKey"]);
+}
+
+#[test]
+fn a_cursor_resumes_among_the_records_of_deleted_segments() {
+    let fixture = Fixture::with_deletion();
+    let mut cursor = crate::Cursor::new();
+    let mut next = || {
+        let mut follower = crate::Follower::new(fixture.dir.path(), &[], cursor.clone()).unwrap();
+        let step = follower.poll().unwrap().unwrap();
+        cursor.clone_from(follower.cursor());
+        step
+    };
+    assert_eq!(next().record, fixture.kept().records.pop());
+    let step = next();
+    assert_eq!(step.gaps[0].range, Some((2, step.record.unwrap().sequence() - 1)));
 }

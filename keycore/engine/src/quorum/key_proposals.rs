@@ -52,6 +52,14 @@ pub(super) fn propose(
     let content = match operation {
         Request::Sign(sign) => x509::describe(sign.message),
         Request::SignData(sign) if !sign.prehashed => x509::describe(sign.data),
+        // A client that has not uploaded the message gets a token with only its hash.
+        Request::SignUploaded(sign) => {
+            let connection = query.caller.connection;
+            engine
+                .messages
+                .read(connection, proposer, sign.sha256, x509::describe)
+                .unwrap_or_default()
+        }
         _ => String::new(),
     };
     engine.transact(|txn| {

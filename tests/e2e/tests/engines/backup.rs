@@ -415,7 +415,11 @@ fn a_restored_ca_knows_what_it_has_revoked() {
     old.json("web", "cert ca-init --key many-0 --cn Root --out root.pem");
     old.json("web", &format!("cert issue --key many-1 --dns a.example {issuer} --out a.pem"));
     let revoked = old.json("web", &format!("cert revoke --file a.pem {issuer}"));
+    let publish = format!("cert crl {issuer} --out {} --force", old.path("root.crl").display());
+    assert_eq!(old.json("web", &publish)["may_be_incomplete"], false);
     let created = old.json("alice", "backup create");
+    old.json("web", &format!("cert revoke --serial 07 --unknown {issuer}"));
+    old.json("web", &publish);
     let file = offsite.path().join("backups").join(created["name"].as_str().unwrap());
 
     let new = start("the unseal secret of the new engines\n", "");
@@ -423,5 +427,8 @@ fn a_restored_ca_knows_what_it_has_revoked() {
         format!("backup restore {} --share {} --share {}", file.display(), shares[0], shares[1]);
     new.hsm(&restore).success();
     assert_eq!(new.json("web", &format!("cert list {issuer}"))["certificates"][0], revoked);
-    assert_eq!(new.json("web", &format!("cert crl {issuer}"))["revoked"], 1);
+    for (line, is_first) in [(publish, true), (format!("cert crl {issuer}"), false)] {
+        let list = new.json("web", &line);
+        assert!(list["revoked"] == 2 && list["may_be_incomplete"] == is_first, "{list}");
+    }
 }

@@ -9,6 +9,8 @@ use serde_json::Value;
 
 use crate::approvers;
 
+mod lists;
+
 const PAGE: &str = include_str!("../../../../docs/certificates.md");
 
 fn cluster() -> Installation {
@@ -133,13 +135,18 @@ fn a_root_under_a_quorum_signs_a_ca_whose_revoked_client_is_refused() {
     let list = format!("hsm --user ca cert crl {root} --out root.crl");
     assert_eq!(field(&approve(&cluster, &list), "entries: "), "0");
     let serial = field(&token, "serial: ");
-    shell(&format!("hsm --user ca cert revoke --serial {serial} {root}"));
-    assert!(field(&approve(&cluster, &list), "revoked: ").starts_with(serial));
+    shell(&format!("hsm --user ca cert revoke --serial {serial} --reason superseded {root}"));
+    let shown = approve(&cluster, &list);
+    let shown = field(&shown, "revoked: ");
+    assert!(shown.starts_with(serial) && shown.ends_with(", reason: Superseded"), "{shown}");
     shell(&list);
     assert!(is_revoked(&cluster, "-crl_check -CRLfile root.crl", "clients.pem"));
     let key = field(&token, "key: ");
     let other = cluster.hsm(&format!("--user qa cert crl --issuer root.pem --issuer-key id:{key}"));
     assert!(other.stderr.contains("the owner of its key"), "{other:?}");
+    let issued = cluster
+        .hsm("--user ca cert issue-client --csr ann.csr --issuer clients.pem --issuer-key clients");
+    assert!(issued.stderr.contains("a CA above it is revoked"), "{issued:?}");
 }
 
 const ISSUER: &str = "--issuer ca.pem --issuer-key ca";

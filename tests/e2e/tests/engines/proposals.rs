@@ -148,7 +148,9 @@ cert issue-client --csr a.csr ISSUER --out out
 +cert ca-init --key EC --cn Root --out out
 cert list ISSUER
 cert revoke --file issued.pem ISSUER
+cert unrevoke --serial 01 ISSUER
 cert crl ISSUER --out out
+cert import-crl --file a.pem ISSUER
 cert check --key ec
 cert trust-anchor --cn Anchor --out out
 cert client-request --cn ann --key-out out

@@ -1,0 +1,302 @@
+//! Revocations survive imports, lost records, growth and commands on the CA's key.
+
+use std::fs;
+
+use hsm_e2e::{Installation, InstallationOptions, tool};
+use serde_json::{Value, json};
+
+use super::{ISSUER, VERIFY, approve, cluster, commands, field, is_revoked, under_an_offline_root};
+use crate::approvers;
+
+const PUBLISH: &str = "cert crl $CA --out ca.crl --force";
+
+#[track_caller]
+fn shell(cluster: &Installation, script: &str) -> String {
+    cluster.shell(&format!("set -e; CA='{ISSUER}'; {script}")).success()
+}
+
+#[track_caller]
+fn hsm(cluster: &Installation, line: &str) -> Value {
+    let output = shell(cluster, &format!("hsm --output json {line}"));
+    serde_json::from_str::<Value>(&output).unwrap()["data"].take()
+}
+
+#[track_caller]
+fn assert_refused(cluster: &Installation, line: &str, text: &str) {
+    let output = cluster.hsm(&line.replace("$CA", ISSUER));
+    assert!(output.code != Some(0) && output.stderr.contains(text), "{line}: {output:?}");
+}
+
+/// Replaces `ca.crl`, and returns the numbers of all, added and removed entries.
+#[track_caller]
+fn publish(cluster: &Installation) -> [u64; 3] {
+    let list = hsm(cluster, PUBLISH);
+    ["revoked", "added", "removed"].map(|name| list[name].as_u64().unwrap())
+}
+
+/// Returns OpenSSL's description of a list's entries.
+fn entries(cluster: &Installation, file: &str) -> String {
+    let text = shell(cluster, &format!("openssl crl -in {file} -noout -text > text; cat text"));
+    let entries = text.split_once("Revoked Certificates:").unwrap().1;
+    entries.split_once("Signature Algorithm").unwrap().0.to_owned()
+}
+
+/// Creates an Ed25519 CA with OpenSSL, and its list `old.crl` with a number of 128 bits.
+fn outside_ca(cluster: &Installation, revocations: usize) {
+    let reasons = ["", ",superseded", ",keyTime,20240101000000Z"].iter().cycle();
+    let row =
+        |(n, reason)| format!("R\t490101000000Z\t250101000000Z{reason}\t40{n:038X}\tx\t/CN=x\n");
+    let index: String = (0..revocations).zip(reasons).map(row).collect();
+    fs::write(cluster.path("index"), index).unwrap();
+    fs::write(cluster.path("ca.cnf"), "[old]\ndatabase=index\ncrlnumber=number\n").unwrap();
+    shell(
+        cluster,
+        "echo AA0000000000000000000000000000FF > number
+         openssl req -x509 -newkey ed25519 -nodes -subj /CN=Old -keyout ca.key -out ca.pem
+         openssl ca -config ca.cnf -name old -gencrl -crldays 1 -md default -keyfile ca.key \
+           -cert ca.pem -out old.crl",
+    );
+}
+
+#[test]
+#[ignore = "needs easy-rsa"]
+fn an_easy_rsa_ca_moves_in_with_its_revocations() {
+    let cluster = &cluster();
+    cluster.json("ca", "login");
+    let program = tool::require("/usr/share/easy-rsa/easyrsa");
+    std::os::unix::fs::symlink(program, cluster.path("easyrsa")).unwrap();
+    shell(
+        cluster,
+        "export EASYRSA_BATCH=1
+         ./easyrsa init-pki; ./easyrsa build-ca nopass; cp pki/ca.crt root.pem
+         for name in ann ben; do ./easyrsa build-client-full $name nopass; done
+         cp pki/issued/*.crt .; ./easyrsa revoke ann keyCompromise",
+    );
+    let steps = commands("## Move a CA in");
+    let run = |line: &String| shell(cluster, &format!("{line} 2>&1"));
+    assert!(steps.iter().map(run).collect::<String>().contains("this list may be incomplete"));
+    assert_eq!(entries(cluster, "clients.crl"), entries(cluster, "pki/crl.pem"));
+    let options = "-crl_check -CRLfile clients.crl";
+    let revoked = || ["ann.crt", "ben.crt"].map(|file| is_revoked(cluster, options, file));
+    assert_eq!(revoked(), [true, false]);
+    assert_refused(cluster, "key delete clients --yes", "--abandon-certificates");
+
+    hsm(cluster, "cert revoke --file pki/issued/ben.crt --issuer root.pem --issuer-key clients");
+    assert!(!run(steps.last().unwrap()).contains("warning"));
+    assert_eq!(revoked(), [true, true]);
+}
+
+#[test]
+fn an_ed25519_ca_lists_ten_thousand_revocations() {
+    let cluster = &cluster();
+    cluster.json("ca", "login");
+    outside_ca(cluster, 10_000);
+    shell(cluster, "openssl crl -in old.crl -outform DER -out old.der");
+    hsm(cluster, "key import --label ca --file ca.key");
+    assert_eq!(hsm(cluster, "cert import-crl $CA --file old.der")["imported"], 10_000);
+    assert_eq!(publish(cluster), [10_000, 10_000, 0]);
+    assert!(entries(cluster, "ca.crl") == entries(cluster, "old.crl"));
+    let text = shell(cluster, "openssl crl -in ca.crl -CAfile ca.pem -noout -crlnumber 2>&1");
+    assert!(
+        text.contains("verify OK") && text.contains("AA000000000000000000000000000100"),
+        "{text}"
+    );
+}
+
+#[test]
+fn approvers_see_a_long_list_with_the_entries_of_the_replaced_file() {
+    let cluster = &cluster();
+    for name in ["qa", "security"] {
+        approvers::create(cluster, name, "crypto-user");
+    }
+    cluster.json("ca", "login");
+    outside_ca(cluster, 1500);
+    hsm(
+        cluster,
+        "--user ca key import --label ca --file ca.key --share-with qa,security \
+         --quorum-usage 2 --quorum-management 2",
+    );
+    let before = entries(cluster, "old.crl");
+    let line = format!("hsm --user ca cert crl {ISSUER} --out old.crl --force");
+    let token = approve(cluster, &line);
+    assert_eq!(
+        [field(&token, "operation: "), field(&token, "entries: ")],
+        ["SignUploaded", "1500"]
+    );
+    assert!(token.contains("reason: KeyCompromise, invalid-since: 2024-01-01T"), "{token}");
+    shell(cluster, &line);
+    assert!(entries(cluster, "old.crl") == before);
+}
+
+#[test]
+#[ignore = "needs pypi"]
+fn pkilint_finds_nothing_in_revocation_lists() {
+    let lint = tool::from_environment("pypi", "lint_crl");
+    let cluster = &under_an_offline_root();
+    let reasons = "unspecified key-compromise affiliation-changed superseded \
+                   cessation-of-operation certificate-hold privilege-withdrawn ca-compromise";
+    for count in [0, 8] {
+        for (n, reason) in reasons.split(' ').take(count).enumerate() {
+            hsm(cluster, &format!("cert revoke $CA --serial f{n} --unknown --reason {reason}"));
+        }
+        assert_eq!(publish(cluster)[0], count as u64);
+        let line = format!("{} lint -t CRL -p PKIX -s INFO ca.crl", lint.display());
+        assert_eq!(shell(cluster, &line).trim(), "");
+    }
+}
+
+#[test]
+fn a_revocation_is_undone_only_on_purpose() {
+    let cluster = &under_an_offline_root();
+    let revoke = || hsm(cluster, "cert revoke $CA --file 0.pem");
+    let serial = revoke()["serial"].clone();
+    assert_eq!(publish(cluster), [1, 1, 0]);
+    let objects = shell(cluster, "hsm object list");
+    let label = objects.split('"').find(|it| it.starts_with("revoked:")).unwrap();
+    assert_refused(cluster, &format!("object delete {label} --yes"), "cert unrevoke");
+    hsm(cluster, &format!("object delete {label} --yes --forget-revocations"));
+    assert_eq!(publish(cluster), [1, 0, 0]);
+    assert!(is_revoked(cluster, VERIFY, "0.pem"));
+
+    shell(cluster, &format!("cp ca.crl old.crl; hsm cert unrevoke $CA --serial 00:{serial}"));
+    assert_eq!(hsm(cluster, "cert import-crl $CA --file old.crl")["undone"], 1);
+    assert_eq!(publish(cluster), [0, 0, 1]);
+    // OpenSSL chooses a list by its date.
+    assert!(!is_revoked(cluster, &format!("-CRLfile old.crl {VERIFY}"), "0.pem"));
+    let first = revoke();
+    hsm(cluster, &format!("cert revoke $CA --serial {serial} --reason key-compromise"));
+    let repeated = revoke();
+    assert!(
+        repeated["reason"] == "key-compromise" && repeated["revoked_at"] == first["revoked_at"]
+    );
+    assert_eq!(publish(cluster), [1, 1, 0]);
+    for (action, count) in [("RevokeCertificate", 4), ("UnrevokeCertificate", 1)] {
+        let export =
+            format!("hsm audit export --dir state/audit --format jsonl --operation {action}");
+        assert_eq!(shell(cluster, &export).matches(serial.as_str().unwrap()).count(), count);
+    }
+
+    shell(cluster, "sed -i 3d ca.crl");
+    assert_refused(cluster, PUBLISH, "could drop revocations");
+    assert_refused(cluster, "cert unrevoke $CA --serial 01", "no record");
+    assert_refused(cluster, "cert revoke $CA --unknown --serial 0x1", "not hexadecimal");
+    assert_refused(cluster, &format!("cert revoke $CA --unknown --serial 8{:039}", 0), "20 bytes");
+}
+
+/// Creates a root with the key `ca`, and a client's request.
+fn with_root(configuration: &str) -> Installation {
+    let cluster = Installation::start(InstallationOptions { configuration, ..Default::default() });
+    cluster.initialize();
+    cluster.json("ca", "login");
+    shell(
+        &cluster,
+        "hsm key generate-asymmetric-pair ec --curve p256 --label ca
+         hsm cert ca-init --key ca --cn 'A root' --out ca.pem; cp ca.pem root.pem
+         hsm cert client-request --cn ann --key-out ann.key --out ann.csr",
+    );
+    cluster
+}
+
+const ISSUE: &str = "cert issue-client $CA --csr ann.csr --out ann.pem --force";
+
+#[test]
+fn records_and_lists_belong_to_a_name_and_a_key() {
+    let cluster = &with_root("");
+    hsm(cluster, ISSUE);
+    hsm(cluster, "cert revoke $CA --serial 1 --unknown");
+    publish(cluster);
+    let slow_clock = format!("{VERIFY} -attime $(($(date +%s) - 600))");
+    assert!(!is_revoked(cluster, &slow_clock, "ann.pem"));
+    hsm(cluster, "key generate-asymmetric-pair ec --curve p256 --label new");
+    for (key, name, known) in [("new", "A root", 0), ("ca", "Other", 0), ("ca", "a ROOT", 2)] {
+        hsm(cluster, &format!("cert ca-init --key {key} --cn '{name}' --out other.pem --force"));
+        let other = format!("--issuer other.pem --issuer-key {key}");
+        let listed = hsm(cluster, &format!("cert list {other}"));
+        assert_eq!(listed["certificates"].as_array().unwrap().len(), known);
+        for command in ["import-crl --file ca.crl", "crl --out ca.crl --force"] {
+            let output = cluster.hsm(&format!("cert {command} {other}"));
+            assert_eq!(output.code, Some(if known == 0 { 65 } else { 0 }), "{output:?}");
+        }
+    }
+
+    let key = hsm(cluster, "key share ca --with web");
+    let shared = format!("--issuer ca.pem --issuer-key id:{}", key["id"].as_str().unwrap());
+    assert_eq!(cluster.json("web", &ISSUE.replace("$CA", &shared))["recorded"], false);
+}
+
+#[test]
+fn the_key_of_a_ca_in_use_is_only_abandoned_explicitly() {
+    let cluster = &with_root("");
+    let commands = [
+        "rotate",
+        "rotate --keep",
+        "delete --yes",
+        "schedule-deletion",
+        "set-attribute --off sign",
+    ];
+    for (n, command) in commands.iter().enumerate() {
+        hsm(cluster, &format!("key generate-asymmetric-pair ed25519 --label k{n}"));
+        hsm(cluster, &format!("cert ca-init --key k{n} --cn Root --out k{n}.pem"));
+        hsm(cluster, &ISSUE.replace("$CA", &format!("--issuer k{n}.pem --issuer-key k{n}")));
+        assert_refused(cluster, &format!("key {command} k{n}"), "--abandon-certificates");
+        hsm(cluster, &format!("key {command} k{n} --abandon-certificates"));
+    }
+    // The first key could be enabled again, but the second has nothing left to lose.
+    assert_refused(cluster, "key delete k3 --yes", "--abandon-certificates");
+    hsm(cluster, "key delete k4 --yes");
+    add_released_record(cluster, "issued", "01", EXPIRED);
+    publish(cluster);
+    hsm(cluster, "key delete ca --yes");
+}
+
+const EXPIRED: u64 = 1_600_000_000_000;
+const UNEXPIRED: u64 = 4_000_000_000_000;
+
+/// Stores a record of the key `ca` in the format of 0.4.0.
+fn add_released_record(cluster: &Installation, kind: &str, serial: &str, not_after: u64) {
+    let revoked_at = (kind == "revoked").then_some(1_500_000_000_000_u64);
+    let record = json!({
+        "names": [], "not_after": not_after, "revoked_at": revoked_at, "serial": serial,
+        "subject": "CN=old",
+    });
+    fs::write(cluster.path("record"), record.to_string()).unwrap();
+    let script = format!(
+        "id={kind}:$(hsm key public ca | openssl pkey -pubin -outform DER | sha256sum | cut -c-32)
+         hsm object create --class data --file record --label $id:{serial} \
+           --id $(printf $id | od -An -v -tx1 | tr -d ' \\n')"
+    );
+    shell(cluster, &script);
+}
+
+#[test]
+fn released_ca_records_still_open() {
+    let cluster = &with_root("");
+    add_released_record(cluster, "issued", "01", UNEXPIRED);
+    assert_refused(cluster, "key rotate ca", "--abandon-certificates");
+    add_released_record(cluster, "revoked", "02", UNEXPIRED);
+    add_released_record(cluster, "revoked", "03", EXPIRED);
+    assert_eq!(publish(cluster), [1, 1, 0]);
+    assert!(entries(cluster, "ca.crl").contains("Serial Number: 02"));
+    assert_eq!(hsm(cluster, "cert revoke $CA --serial 01")["subject"], "CN=old");
+    assert_eq!(hsm(cluster, "cert unrevoke $CA --serial 02")["state"], "valid");
+    assert_eq!(publish(cluster), [1, 1, 1]);
+}
+
+#[test]
+fn issuing_leaves_room_for_revocations_and_other_users() {
+    let cluster = &with_root("max-objects = 4\n");
+    for serial in ["01", "02", "03"] {
+        add_released_record(cluster, "issued", serial, EXPIRED);
+    }
+    for is_recorded in [true, true, true, false] {
+        assert_eq!(hsm(cluster, ISSUE)["recorded"], is_recorded);
+    }
+    cluster.json("web", "object create --label root --file ca.pem");
+    assert_refused(cluster, "object create --label root --file ca.pem", "which is the limit");
+    hsm(cluster, "cert revoke $CA --file ann.pem");
+    publish(cluster);
+    assert!(is_revoked(cluster, VERIFY, "ann.pem"));
+    hsm(cluster, "cert revoke $CA --serial 01 --unknown");
+    assert_refused(cluster, "cert revoke $CA --serial 02 --unknown", "limit for revocations");
+    assert_eq!(publish(cluster), [2, 1, 0]);
+}
