@@ -32,8 +32,8 @@ pub(crate) const DEFAULT_DIRECTORY: &str = "/var/lib/hsm-engine/audit";
 
 #[derive(Subcommand)]
 pub(crate) enum AuditCommand {
-    /// Check the hash chain of every replica's log; reports the first record that was changed,
-    /// removed or moved
+    /// Check the hash chain of every replica's log; reports each failure, and the records that are
+    /// not authenticated
     #[command(
         after_help = "With a key, every checkpoint's signature is checked; with anchors, also \
                       that no log was truncated or rolled back: hsm audit verify --public-key \
@@ -113,7 +113,7 @@ impl AuditCommand {
     pub(crate) fn run(&self, connection: &Connection, output: Format) -> Result<Output, CliError> {
         match self {
             // The anchors are read first: if the log grows meanwhile, it still contains them.
-            Self::Verify { log, trust } => verify(&log.dir, &trust.load(connection)?),
+            Self::Verify { log, trust } => verify(&log.dir, trust.load(connection)?),
             Self::Anchors { out, force } => anchors::show(connection, out.as_deref(), *force),
             Self::PublicKey(out) => anchors::public_key(connection, out),
             Self::Tail { log, count, follow, filter } => {

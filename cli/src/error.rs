@@ -34,7 +34,7 @@ pub(crate) enum CliError {
     /// The audit log can't be read, or is not valid.
     #[error(transparent)]
     Audit(#[from] VerifyError),
-    /// An error about the audit log, with the period that is still readable.
+    /// An error about the audit log, with text and JSON fields about what is still readable.
     #[error("{error}")]
     WithCoverage { error: Box<Self>, text: String, json: Value },
     /// The arguments contradict each other in a way that clap can't check.
@@ -157,8 +157,10 @@ impl CliError {
         if let Some(Refusal { code, .. }) = self.refusal() {
             object["refusal"] = json!({ "code": code.code(), "name": code.name() });
         }
-        if let Self::WithCoverage { json, .. } = self {
-            object["coverage"] = json.clone();
+        if let Self::WithCoverage { json: Value::Object(fields), .. } = self {
+            for (name, value) in fields {
+                object[name] = value.clone();
+            }
         }
         object
     }

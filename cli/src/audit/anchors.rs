@@ -56,6 +56,8 @@ pub(super) struct TrustedAnchors {
     pub(super) key: Option<AuditKey>,
     pub(super) anchors: Vec<AuditAnchor>,
     pub(super) logs: LogScope,
+    /// The replicas whose anchors were left out because the key has not signed them.
+    pub(super) rejected: Vec<(u16, CliError)>,
 }
 
 /// The machines whose logs are in a directory.
@@ -130,16 +132,21 @@ impl TrustArguments {
             None => (Path::new(""), None),
         };
         let Some((cluster, live_key, anchors)) = fetched else {
-            return Ok(TrustedAnchors { key: pinned, anchors: Vec::new(), logs });
+            return Ok(TrustedAnchors {
+                key: pinned,
+                anchors: Vec::new(),
+                logs,
+                rejected: Vec::new(),
+            });
         };
         let key = pinned.unwrap_or(live_key);
-        match anchors.iter().find(|anchor| !key.signed(cluster, anchor)) {
-            Some(anchor) => Err(invalid_content(
-                source,
-                format!("the anchor of replica {} is not signed by the audit key", anchor.replica),
-            )),
-            None => Ok(TrustedAnchors { key: Some(key), anchors, logs }),
-        }
+        let (anchors, rejected): (Vec<_>, Vec<_>) =
+            anchors.into_iter().partition(|anchor| key.signed(cluster, anchor));
+        let rejected = rejected.into_iter().map(|AuditAnchor { replica, .. }| {
+            let problem = format!("the anchor of replica {replica} is not signed by the audit key");
+            (replica, invalid_content(source, problem))
+        });
+        Ok(TrustedAnchors { key: Some(key), anchors, logs, rejected: rejected.collect() })
     }
 }
 

@@ -65,9 +65,12 @@ impl Period {
     /// Adds this statement to an error.
     pub(super) fn explain(&self, error: CliError) -> CliError {
         let mut json = self.json();
-        // The files alone don't show a forged signature or a missing end.
         json["complete"] = false.into();
-        CliError::WithCoverage { error: Box::new(error), text: self.text(), json }
+        CliError::WithCoverage {
+            error: Box::new(error),
+            text: self.text(),
+            json: json!({ "coverage": json }),
+        }
     }
 
     pub(crate) fn text(&self) -> String {

@@ -1,15 +1,16 @@
 //! `hsm audit verify`: verifies the logs of all replicas.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::path::Path;
 
 use data_encoding::HEXLOWER;
 use keycore_audit::{
-    ADMIN_RESET, Changes, Coverage, ManagementError, ManagementRecords, Outcome, OwnedRecord,
-    Record, ReplicaReport, Trust, VerifyError, Violation,
+    ADMIN_RESET, Changes, ManagementError, ManagementRecords, Outcome, OwnedRecord, Record,
+    ReplicaReport, Report, Trust, Verification, VerifyError, Violation,
 };
 use keycore_wire::MAX_ENGINES_PER_MACHINE;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::anchors::{LogScope, TrustedAnchors};
 use super::period::Period;
@@ -17,35 +18,41 @@ use super::record::{FormattedRecord, HEADERS, format_micros, format_record};
 use crate::error::CliError;
 use crate::output::{Output, printable, table};
 
-/// Maximum number of admin resets that are listed. A forged log may have any number.
+/// Maximum number of admin resets that are listed for each log. A forged log may have any number.
 const MAX_RESETS: usize = 1000;
 
-pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, CliError> {
+const NO_KEY: &str = "the checkpoints' signatures were not checked: --public-key FILE";
+
+pub(super) fn verify(dir: &Path, mut trusted: TrustedAnchors) -> Result<Output, CliError> {
     let local = trusted.logs.engines();
     let trust = Trust { key: trusted.key, anchors: &trusted.anchors };
-    let mut resets = Vec::new();
+    let mut resets = BTreeMap::<u16, Vec<_>>::new();
     let mut collect_reset = |record: &Record<'_>| {
-        let is_reset = record.entry.operation == ADMIN_RESET;
-        if is_reset && record.entry.outcome == Outcome::Done && resets.len() < MAX_RESETS {
+        if record.entry.operation == ADMIN_RESET
+            && record.entry.outcome == Outcome::Done
+            && let resets = resets.entry(record.replica).or_default()
+            && resets.len() < MAX_RESETS
+        {
             resets.push((record.entry.time_micros, format_record(record)));
         }
     };
-    let mut logs = BTreeMap::new();
-    let verified = keycore_audit::verify_with_management(dir, trust, &local, &mut |record| {
-        collect_reset(record);
-        let replica = record.replica;
-        logs.entry(replica).or_insert_with(|| Coverage::new(replica)).add_record(record);
-    });
-    let (report, kept) = verified.map_err(|error| explain(error, dir, trusted))?;
-    let logs = report.replicas.iter().zip(&kept).map(|(log, kept)| {
-        let mut coverage = logs.remove(&log.replica).unwrap_or_else(|| Coverage::new(log.replica));
-        coverage.add_deleted(dir, log.first, kept);
-        coverage
-    });
-    let period = Period::new(logs.collect(), None, None);
-    for record in kept.iter().flat_map(|kept| &kept.records).filter_map(OwnedRecord::record) {
+    let mut failures = mem::take(&mut trusted.rejected);
+    let mut logs = match keycore_audit::verify_past_failures(dir, trust, &local, &mut collect_reset)
+    {
+        Ok(logs) => logs,
+        Err(error) => return Err(failures.into_iter().next().map_or(error.into(), |(_, it)| it)),
+    };
+    for log in &mut logs {
+        let replica = log.report.replica;
+        failures.extend(log.failures.drain(..).map(|error| (replica, explain(error, &trusted))));
+    }
+    let report = Report { replicas: logs.iter().map(|log| log.report.clone()).collect() };
+    let period = Period::new(logs.iter().map(|log| log.coverage.clone()).collect(), None, None);
+    let kept = logs.iter().flat_map(|log| &log.management.records);
+    for record in kept.filter_map(OwnedRecord::record) {
         collect_reset(&record);
     }
+    let mut resets: Vec<_> = resets.into_values().flatten().collect();
     resets.sort_by_key(|(time_micros, _)| *time_micros);
     let resets: Vec<_> = resets.into_iter().map(|(_, reset)| reset).collect();
     let others: Vec<u16> = report
@@ -74,11 +81,12 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
             ]
         })
         .collect();
-    let json_values: Vec<_> = report
-        .replicas
+    let json_values: Vec<_> = logs
         .iter()
-        .zip(&kept)
-        .map(|(replica, kept)| {
+        .map(|log| {
+            let replica = &log.report;
+            let ranges = log.unauthenticated.iter();
+            let ranges = ranges.map(|range| json!({ "first": range.first, "last": range.last }));
             json!({
                 "replica": replica.replica,
                 "segments": replica.segments,
@@ -95,13 +103,16 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
                 "changes_in_progress": replica.changes.in_progress,
                 "changes_unfinished": replica.changes.unfinished,
                 "unfinished": list_unfinished(replica).map(|line| line.json).collect::<Vec<_>>(),
-                "management": management_to_json(kept),
+                "management": management_to_json(&log.management),
+                "anchored": log.is_anchored,
+                "unauthenticated": ranges.collect::<Value>(),
+                "unlisted_failures": log.unlisted_failures,
             })
         })
         .collect();
     let signatures = match trusted.key {
         Some(_) => "every checkpoint is signed by the audit key",
-        None => "the checkpoints' signatures were not checked: --public-key FILE",
+        None => NO_KEY,
     };
     let anchored = match &trusted.anchors[..] {
         [] => {
@@ -110,13 +121,20 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
         }
         _ => "each log agrees with its anchor",
     };
+    let (verdict, management) = match failures.is_empty() {
+        true => (
+            format!("all in order and unchanged; {signatures}; {anchored}"),
+            describe_management(&logs),
+        ),
+        // The period has the gaps in the management records.
+        false => (describe_limits(&logs, &trusted), String::new()),
+    };
     let text = format!(
-        "{}\n{}\n{} records, all in order and unchanged; {signatures}; {anchored}.\n{}{}{}{}",
+        "{}\n{}\n{} records, {verdict}.\n{}{management}{}{}",
         table(headers, &rows),
         period.text(),
         report.records(),
         describe_other_logs(&others),
-        describe_management(&report.replicas, &kept),
         describe_resets(&resets),
         describe_changes(&report.replicas)
     );
@@ -130,11 +148,52 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
         "replicas": json_values,
         "coverage": period.json(),
     });
-    Ok(Output::new(text, data))
+    match failures.is_empty() {
+        true => Ok(Output::new(text, data)),
+        false => Err(combine_failures(failures, &logs, &text, data)),
+    }
 }
 
-/// Adds the period that is still readable to a failure, or advice if the cause may be harmless.
-fn explain(error: ManagementError, dir: &Path, trusted: &TrustedAnchors) -> CliError {
+/// Combines one or more failures, each with its replica, and the report into one error.
+fn combine_failures(
+    mut failures: Vec<(u16, CliError)>,
+    logs: &[Verification],
+    report: &str,
+    mut json: Value,
+) -> CliError {
+    let mut text = "All failures:\n".to_owned();
+    for (replica, error) in &failures {
+        text += &format!("  Replica {replica}: {error}\n");
+    }
+    for log in logs.iter().filter(|log| log.unlisted_failures > 0) {
+        text += &format!("  Replica {}: {} more\n", log.report.replica, log.unlisted_failures);
+    }
+    let listed = failures.iter();
+    json["failures"] = listed
+        .map(|(replica, it)| json!({ "replica": replica, "detail": it.to_string() }))
+        .collect();
+    json["coverage"]["complete"] = false.into();
+    // The exit code of an unreadable file must not hide that of tampering.
+    let main = failures.iter().position(|(_, error)| error.exit_code() == CliError::DATA);
+    let error = Box::new(failures.swap_remove(main.unwrap_or(0)).1);
+    CliError::WithCoverage { error, text: format!("{text}\n{report}"), json }
+}
+
+/// States what a failed verification has not established, apart from the gaps.
+fn describe_limits(logs: &[Verification], trusted: &TrustedAnchors) -> String {
+    let mut text = match trusted.key {
+        Some(_) => "authenticated only outside the gaps and up to SIGNED TO".to_owned(),
+        None => format!("none authenticated, because {NO_KEY}"),
+    };
+    for log in logs.iter().filter(|log| !log.is_anchored) {
+        let replica = log.report.replica;
+        text += &format!(".\nNo anchor confirms the end of replica {replica}");
+    }
+    text
+}
+
+/// Adds advice to a failure if its cause may be harmless.
+fn explain(error: ManagementError, trusted: &TrustedAnchors) -> CliError {
     let machine = |replica: u16| replica / MAX_ENGINES_PER_MACHINE;
     if let ManagementError::Log(VerifyError::Broken { path, wrong, .. }) = &error
         && matches!(wrong, Violation::RolledBack { .. })
@@ -153,10 +212,7 @@ fn explain(error: ManagementError, dir: &Path, trusted: &TrustedAnchors) -> CliE
             ),
         };
     }
-    match Period::read(dir, None) {
-        Ok(period) => period.explain(error.into()),
-        Err(_) => error.into(),
-    }
+    error.into()
 }
 
 /// Lists the logs that were checked against neither the key nor the anchors, if there are any.
@@ -173,9 +229,10 @@ fn describe_other_logs(others: &[u16]) -> String {
 }
 
 /// Describes what is left of each log's deleted segments, if any were deleted.
-fn describe_management(replicas: &[ReplicaReport], kept: &[ManagementRecords]) -> String {
+fn describe_management(logs: &[Verification]) -> String {
     let mut text = String::new();
-    for (log, kept) in replicas.iter().zip(kept).filter(|(log, _)| log.first > 1) {
+    let logs = logs.iter().map(|log| (&log.report, &log.management));
+    for (log, kept) in logs.filter(|(log, _)| log.first > 1) {
         text += &format!(
             "Replica {} also keeps {} management records from before record {}.\n",
             log.replica,
@@ -197,7 +254,7 @@ fn describe_management(replicas: &[ReplicaReport], kept: &[ManagementRecords]) -
     text
 }
 
-fn management_to_json(kept: &ManagementRecords) -> serde_json::Value {
+fn management_to_json(kept: &ManagementRecords) -> Value {
     let gaps = kept.gaps.iter();
     let gaps =
         gaps.map(|gap| json!({ "first": gap.first, "last": gap.last, "damaged": gap.is_damaged }));
@@ -260,6 +317,10 @@ mod tests {
 
     use super::*;
 
+    fn no_trust() -> TrustedAnchors {
+        TrustedAnchors { key: None, anchors: Vec::new(), logs: LogScope::All, rejected: Vec::new() }
+    }
+
     #[test]
     fn a_change_without_an_outcome_is_shown() {
         let dir = tempfile::tempdir().unwrap();
@@ -278,10 +339,9 @@ mod tests {
             .unwrap();
         }
         log.sync().unwrap();
-        let trusted = TrustedAnchors { key: None, anchors: Vec::new(), logs: LogScope::All };
         let shown = |dir: &Path| {
             let report = keycore_audit::verify(dir, Trust::default()).unwrap();
-            verify(dir, &trusted).unwrap();
+            verify(dir, no_trust()).unwrap();
             describe_changes(&report.replicas)
         };
         assert_eq!(
@@ -298,9 +358,8 @@ mod tests {
     #[test]
     fn missing_log_error_names_the_directory() {
         let directory = tempfile::tempdir().unwrap();
-        let trusted = TrustedAnchors { key: None, anchors: Vec::new(), logs: LogScope::All };
         let failure =
-            verify(directory.path(), &trusted).err().expect("an empty directory is not a log");
+            verify(directory.path(), no_trust()).err().expect("an empty directory is not a log");
         assert_eq!(failure.exit_code(), CliError::READ);
         assert!(failure.to_string().contains(&directory.path().display().to_string()));
     }

@@ -149,7 +149,13 @@ impl Coverage {
         self.add(cause, None, Some(entry.time_micros), entry.detail.to_owned());
     }
 
-    fn add(&mut self, cause: OmissionCause, from: Option<u64>, to: Option<u64>, detail: String) {
+    pub(crate) fn add(
+        &mut self,
+        cause: OmissionCause,
+        from: Option<u64>,
+        to: Option<u64>,
+        detail: String,
+    ) {
         match self.omissions.get_mut(MAX_OMISSIONS) {
             None => self.omissions.push(Omission { cause, from, to, detail }),
             Some(last) => {

@@ -11,6 +11,7 @@
 //! * [`checkpoint`]: signatures over the log so far, made with the cluster's audit key
 //! * [`ManagementWriter`], [`verify_with_management`]: the records that outlive their segments
 //! * [`verify`], [`read`], [`Reader`], [`Merged`]: reading and verifying, for `hsm audit`
+//! * [`verify_past_failures`]: all failures of all logs, and the records that they affect
 
 mod chain;
 pub mod checkpoint;
@@ -27,6 +28,7 @@ mod record;
 mod report;
 mod retention;
 mod space;
+mod verification;
 mod verify;
 mod window;
 
@@ -47,6 +49,7 @@ pub use record::{OwnedRecord, Record};
 pub use report::{ReplicaReport, Report, VerifyError, Violation};
 pub use retention::{ExpiredSegments, Retention};
 pub use space::{DiskSpace, SpaceWarning};
+pub use verification::{UnauthenticatedRange, Verification, verify_past_failures};
 pub use verify::{read, replicas_in, verify, verify_own, verify_own_with};
 
 /// The former name of [`ExpiredSegments`].

@@ -42,7 +42,7 @@ pub struct ManagementRecords {
     /// The users that exceeded their size limit, with the number of records that this evicted.
     /// Names in parentheses stand for the engine, or for several clients that share a limit.
     pub evicted: Vec<(String, u64)>,
-    unaccepted_loss: Option<u64>,
+    pub(crate) unaccepted_loss: Option<u64>,
 }
 
 /// Why a log or its management records are not valid or can't be read.
@@ -116,25 +116,48 @@ impl ManagementRecords {
         key: Option<AuditKey>,
         stated: u64,
     ) -> Result<Self, ManagementError> {
-        if first <= 1 {
-            return Ok(Self::default());
-        }
-        let log = file::replica_directory(dir, replica);
-        let mut index = read_index(&log, replica, key, stated)?;
-        for _ in 0..MAX_RETRIES {
-            if let Ok(records) = Self::from_index(&log, &index, first) {
-                return Ok(records);
-            }
-            let newer = Index::read(&log, replica, key)?;
-            if newer.next < index.next || newer == index {
-                break;
-            }
-            index = newer;
-        }
-        Self::from_index(&log, &index, first)
+        let (kept, failures) = Self::read_intact(dir, replica, first, key, stated);
+        failures.into_iter().next().map_or_else(|| Ok(kept.unwrap_or_default()), Err)
     }
 
-    fn from_index(log: &Path, index: &Index, first: u64) -> Result<Self, ManagementError> {
+    /// Like [`Self::read`], but returns all failures, and the records of the intact files unless
+    /// the index is invalid.
+    pub(crate) fn read_intact(
+        dir: &Path,
+        replica: u16,
+        first: u64,
+        key: Option<AuditKey>,
+        stated: u64,
+    ) -> (Option<Self>, Vec<ManagementError>) {
+        if first <= 1 {
+            return (Some(Self::default()), Vec::new());
+        }
+        let log = file::replica_directory(dir, replica);
+        let mut index = match Index::read(&log, replica, key) {
+            Ok(index) => index,
+            Err(error) => {
+                let parts = Index::read_unverified(&log).map(|it| it.parts).unwrap_or_default();
+                let damaged = parts.values().filter_map(|part| part.read(&log).err());
+                return (None, [error].into_iter().chain(damaged).collect());
+            }
+        };
+        let outdated = check_reach(&log, &index, stated).err();
+        let (mut kept, mut damaged) = Self::from_index(&log, &index, first);
+        for _ in 0..MAX_RETRIES {
+            if damaged.is_empty() {
+                break;
+            }
+            match Index::read(&log, replica, key) {
+                Ok(newer) if newer.next >= index.next && newer != index => index = newer,
+                _ => break,
+            }
+            (kept, damaged) = Self::from_index(&log, &index, first);
+        }
+        (Some(kept), outdated.into_iter().chain(damaged).collect())
+    }
+
+    fn from_index(log: &Path, index: &Index, first: u64) -> (Self, Vec<ManagementError>) {
+        let mut failures = Vec::new();
         let mut kept = Self {
             gaps: index.gaps.clone(),
             unaccepted_loss: index.unaccepted_loss,
@@ -144,7 +167,7 @@ impl ManagementRecords {
             kept.gaps.push(Gap { first: index.next, last: first - 1, is_damaged: false });
         }
         for (owner, part) in &index.parts {
-            let bytes = part.read(log)?;
+            let Ok(bytes) = part.read(log).map_err(|error| failures.push(error)) else { continue };
             let records = || quota::records(&bytes, index.replica).map(|(record, _)| record);
             let deleted = records().filter(|record| record.sequence < first);
             kept.records.extend(deleted.filter_map(|record| OwnedRecord::of(&record)));
@@ -161,29 +184,24 @@ impl ManagementRecords {
             }
         }
         kept.records.sort_unstable_by_key(OwnedRecord::sequence);
-        Ok(kept)
+        (kept, failures)
     }
 }
 
 /// Checks that the index of a replica under `dir` reaches the sequence number that its log states.
 pub(crate) fn check_index(dir: &Path, replica: u16, stated: u64) -> Result<(), ManagementError> {
-    read_index(&file::replica_directory(dir, replica), replica, None, stated).map(drop)
+    let log = file::replica_directory(dir, replica);
+    check_reach(&log, &Index::read(&log, replica, None)?, stated)
 }
 
-fn read_index(
-    log: &Path,
-    replica: u16,
-    key: Option<AuditKey>,
-    stated: u64,
-) -> Result<Index, ManagementError> {
-    let index = Index::read(log, replica, key)?;
+fn check_reach(log: &Path, index: &Index, stated: u64) -> Result<(), ManagementError> {
     if index.next < stated {
         return Err(ManagementError::Damaged {
             path: index::path(log),
             problem: "the index of management records is missing, or older than the log states",
         });
     }
-    Ok(index)
+    Ok(())
 }
 
 /// For `map_err` on an operation that concerns `path`.

@@ -120,16 +120,16 @@ impl Merged {
             // The first segment is opened first, so that pruning can't leave a gap before it.
             // `next` returns the reader's error again.
             let Ok(Some(first)) = source.advance(&self.dir, self.on_damage) else { continue };
-            let kept =
-                match ManagementRecords::read(&self.dir, source.reader.replica(), first, None, 0) {
-                    Err(error @ ManagementError::Damaged { .. })
-                        if self.on_damage == OnDamage::Skip =>
-                    {
-                        source.coverage.add_management_damage(error.to_string());
-                        continue;
-                    }
-                    kept => kept?,
+            let (kept, failures) =
+                ManagementRecords::read_intact(&self.dir, source.reader.replica(), first, None, 0);
+            for error in failures {
+                let (ManagementError::Damaged { .. }, OnDamage::Skip) = (&error, self.on_damage)
+                else {
+                    return Err(error);
                 };
+                source.coverage.add_management_damage(error.to_string());
+            }
+            let Some(kept) = kept else { continue };
             source.coverage.add_deleted(&self.dir, first, &kept);
             let stated = source.reader.last().and_then(|it| checkpoint::kept_before(&it.entry));
             source.stated = (first > 1).then_some(stated.unwrap_or(0));

@@ -33,6 +33,8 @@ pub struct Reader<'a> {
     directory: PathBuf,
     key: Option<AuditKey>,
     anchor: Option<&'a AuditAnchor>,
+    /// Whether the next record is a checkpoint whose invalid signature was reported already.
+    is_signature_reported: bool,
     /// Whether to wait for the rest of an incomplete record even if no engine is running.
     follows: bool,
     /// Segments whose first sequence number is at most this are skipped.
@@ -52,6 +54,20 @@ struct Segment {
     /// segments were deleted.
     pruned: bool,
     window: Window,
+}
+
+/// The position at which a reader continues after an error.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Resumed {
+    /// At the record that contradicts the key or the anchor.
+    AtRejectedRecord,
+    /// After damage that has not broken the hash chain so far, such as in a header.
+    InSameChain,
+    /// At a record that does not continue the previous one.
+    InOtherChain,
+    AfterUnreadableSegment,
+    /// The rest of the log can't be read.
+    Nowhere,
 }
 
 /// An error and its offset in the segment. The chain is not advanced past it.
@@ -79,6 +95,7 @@ impl<'a> Reader<'a> {
             directory: file::replica_directory(dir, replica),
             key: trust.key,
             anchor: trust.anchors.iter().find(|anchor| anchor.replica == replica),
+            is_signature_reported: false,
             follows: false,
             skip_through: None,
             chain,
@@ -162,13 +179,62 @@ impl<'a> Reader<'a> {
         self.read_record()
     }
 
+    /// Continues after an error that [`Reader::next`] has just returned.
+    pub(crate) fn resume(&mut self, error: &VerifyError) -> Resumed {
+        let before = (self.chain.next, self.chain.head);
+        self.is_signature_reported &=
+            matches!(error, VerifyError::Broken { wrong: Violation::NotAnchored, .. });
+        match error {
+            VerifyError::Broken { wrong: Violation::Signature, .. } => {
+                self.is_signature_reported = true;
+                Resumed::AtRejectedRecord
+            }
+            VerifyError::Broken { wrong: Violation::NotAnchored, .. } => {
+                self.anchor = None;
+                Resumed::AtRejectedRecord
+            }
+            VerifyError::Broken { path, offset, .. } => match self.skip_reported(path, *offset) {
+                Ok(()) if before == (self.chain.next, self.chain.head) => Resumed::InSameChain,
+                Ok(()) => Resumed::InOtherChain,
+                Err(_) => self.skip_segment(path),
+            },
+            VerifyError::Io { path, .. } | VerifyError::Empty(path) => self.skip_segment(path),
+        }
+    }
+
+    /// Like [`Self::skip_damage`], but a damaged record after an invalid header gets its own error.
+    fn skip_reported(&mut self, path: &Path, offset: u64) -> io::Result<()> {
+        let chain = self.chain;
+        let is_header = self.segment.as_ref().is_none_or(|segment| segment.path != path);
+        self.skip_damage(path, offset)?;
+        match &mut self.segment {
+            Some(Segment { window, .. }) if is_header && window.offset() > HEADER_LEN => {
+                self.chain = chain;
+                window.seek(HEADER_LEN)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn skip_segment(&mut self, path: &Path) -> Resumed {
+        let segments = file::list(&self.directory).unwrap_or_default();
+        let listed = segments.iter().find(|(_, other)| other == path);
+        let Some(&(first, _)) = listed else { return Resumed::Nowhere };
+        self.segment = None;
+        self.skip_through = Some(first);
+        Resumed::AfterUnreadableSegment
+    }
+
     /// Continues with the first intact record after the position of a [`VerifyError::Broken`].
     pub(crate) fn skip_damage(&mut self, path: &Path, offset: u64) -> io::Result<()> {
         // The number in the header may be the damaged part.
         let listed = file::list(&self.directory)?.into_iter().find(|(_, other)| other == path);
         let (first, path) = listed.ok_or(io::ErrorKind::NotFound)?;
         let mut window = Window::new(file::open_regular(&path)?);
-        window.seek(offset.max(HEADER_LEN))?;
+        // An error can point back to the header. Starting there again could loop forever.
+        let current = self.segment.as_ref().filter(|segment| segment.path == path);
+        window.seek(offset.max(current.map_or(HEADER_LEN, |segment| segment.window.offset())))?;
+        self.report.segments += usize::from(current.is_none());
         let found = salvage::resynchronize(&mut window, Some(self.chain.head))?;
         self.chain = found.unwrap_or(self.chain);
         let Chain { head, boot, .. } = self.chain;
@@ -184,15 +250,19 @@ impl<'a> Reader<'a> {
         Some(Record { replica: self.replica, sequence: next - 1, boot, head, entry })
     }
 
+    /// Returns a report on the records so far, without comparing their end with the anchor.
+    pub(crate) fn report(&self) -> ReplicaReport {
+        let Chain { next, head, boot } = self.chain;
+        let records = next.saturating_sub(self.report.first);
+        ReplicaReport { records, boot, head, ..self.report.clone() }
+    }
+
     /// Returns a report on the records that were read.
     ///
     /// # Errors
     ///
     /// [`VerifyError::Broken`] if the log ends before its anchor.
-    pub fn finish(mut self) -> Result<ReplicaReport, VerifyError> {
-        self.report.records = self.chain.next - self.report.first;
-        self.report.boot = self.chain.boot;
-        self.report.head = self.chain.head;
+    pub fn finish(self) -> Result<ReplicaReport, VerifyError> {
         match self.anchor {
             Some(anchor) if anchor.sequence >= self.chain.next => {
                 let path = self.segment.map_or(self.directory, |segment| segment.path);
@@ -205,7 +275,7 @@ impl<'a> Reader<'a> {
                     wrong: violation,
                 })
             }
-            _ => Ok(self.report),
+            _ => Ok(self.report()),
         }
     }
 
@@ -214,12 +284,17 @@ impl<'a> Reader<'a> {
         let may_grow = self.follows || file::is_being_written(&self.directory);
         let current = self.segment.as_ref().map(|segment| segment.header.first);
         let later_segments = segments_after(&self.directory, current.or(self.skip_through))?;
-        let Some(path) = later_segments.first() else { return Ok(false) };
+        let Some((named, path)) = later_segments.first() else { return Ok(false) };
         let is_last = later_segments.len() == 1;
         let io_error = |source| VerifyError::Io { path: path.clone(), source };
         let mut window = Window::new(file::open_regular(path).map_err(io_error)?);
         window.fill().map_err(io_error)?;
         let header = self.check_header(window.rest(), current.is_none(), is_last && may_grow);
+        // Such a segment would be its own successor.
+        let header = header.and_then(|header| match header {
+            Some(header) if header.first < *named => Err((16, Violation::Header)),
+            _ => Ok(header),
+        });
         let header = header.map_err(|(offset, violation)| VerifyError::Broken {
             path: path.clone(),
             offset,
@@ -277,7 +352,9 @@ impl<'a> Reader<'a> {
 
     /// Verifies and consumes the record at the start of the window.
     fn read_record(&mut self) -> Result<Option<Record<'_>>, VerifyError> {
-        let Self { replica, key, anchor, chain, segment, report, record, .. } = self;
+        let key = self.key.filter(|_| !self.is_signature_reported);
+        let Self { replica, is_signature_reported, anchor, chain, segment, report, record, .. } =
+            self;
         let Some(segment) = segment else { return Ok(None) };
         let before = *chain;
         let offset = segment.window.offset();
@@ -314,6 +391,7 @@ impl<'a> Reader<'a> {
             *chain = before;
             broken(offset, violation)
         })?;
+        *is_signature_reported = false;
         if is_checkpoint {
             report.checkpoints += 1;
             report.signed_to = before.next - 1;
@@ -353,12 +431,11 @@ fn matches_anchor(anchor: &AuditAnchor, chain: Chain) -> bool {
 
 /// Lists a replica's segments after the one that starts with record `first`, in order, or all if
 /// `first` is `None`.
-fn segments_after(directory: &Path, first: Option<u64>) -> Result<Vec<PathBuf>, VerifyError> {
+fn segments_after(
+    directory: &Path,
+    first: Option<u64>,
+) -> Result<Vec<(u64, PathBuf)>, VerifyError> {
     let io_error = |source: io::Error| VerifyError::Io { path: directory.to_owned(), source };
     let segments = file::list(directory).map_err(io_error)?;
-    Ok(segments
-        .into_iter()
-        .filter(|(number, _)| Some(*number) > first)
-        .map(|(_, path)| path)
-        .collect())
+    Ok(segments.into_iter().filter(|(number, _)| Some(*number) > first).collect())
 }

@@ -93,6 +93,11 @@ impl Index {
         Ok(index)
     }
 
+    /// Returns what the stored index claims, if it can be decoded.
+    pub(super) fn read_unverified(log: &Path) -> Option<Self> {
+        Self::decode(&read_file(&path(log)).ok()??).map(|(index, ..)| index)
+    }
+
     /// Returns the index, the signed bytes and the signature.
     fn decode(bytes: &[u8]) -> Option<(Self, &[u8], &[u8])> {
         let (checked, checksum) = bytes.split_last_chunk()?;
