@@ -4,5 +4,6 @@
 
 mod audit_retention;
 mod audit_tail;
+mod audit_verify;
 mod terminal;
 mod without_an_engine;
