@@ -118,9 +118,8 @@ impl Life {
     }
 
     fn reload(&mut self) {
-        let lists = (0..self.published_on.len()).map(|key| format!("ca{key}.crl"));
-        let lists: Vec<_> = lists.chain(["root.crl".to_owned()]).collect();
-        self.deployment.configure(&["root.pem", "issuers.pem"], &lists);
+        self.deployment.cluster.shell("cat *.crl >new && mv new lists").success();
+        self.deployment.configure(&["root.pem", "issuers.pem"], &["lists"]);
     }
 
     fn update_recorded(&mut self, new: Revocation) {
@@ -207,7 +206,7 @@ impl Life {
     /// Checks every client, and returns the number of resumed sessions.
     fn check(&self) -> usize {
         let openssl = self.deployment.cluster.shell(&format!(
-            "cat *.crl >lists; openssl verify -attime $(($(date +%s) + {} * 86400)) \
+            "openssl verify -attime $(($(date +%s) + {} * 86400)) \
              -purpose sslclient -crl_check_all -CRLfile lists -CAfile root.pem \
              -untrusted issuers.pem [0-9]*.pem",
             self.day
