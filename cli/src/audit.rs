@@ -11,6 +11,7 @@ use crate::output::{Format, Output};
 
 mod anchors;
 mod cloudtrail;
+mod cursor;
 mod export;
 mod filter;
 mod period;
@@ -20,6 +21,7 @@ mod tail;
 mod verify;
 
 use anchors::TrustArguments;
+use cursor::Until;
 use export::{ExportFormat, export};
 pub(crate) use filter::TimeArgument;
 use filter::{Filter, FilterArguments};
@@ -63,17 +65,20 @@ pub(crate) enum AuditCommand {
     Tail {
         #[command(flatten)]
         log: LogDirectory,
-        /// Number of records
+        /// Number of records [default: 20, or all with --cursor-file]
         #[arg(
             long,
             short = 'n',
-            default_value = "20",
             value_parser = clap::value_parser!(u32).range(0..=100_000)
         )]
-        count: u32,
+        count: Option<u32>,
         /// Also print new records as they are written, until Ctrl-C; in JSON, one per line
         #[arg(long, short = 'f')]
         follow: bool,
+        /// Start after the position in this file, or at the oldest record if it is missing, and
+        /// keep it up to date; reports any gap
+        #[arg(long, value_name = "FILE", conflicts_with = "until")]
+        cursor_file: Option<PathBuf>,
         #[command(flatten)]
         filter: FilterArguments,
     },
@@ -116,11 +121,24 @@ impl AuditCommand {
             Self::Verify { log, trust } => verify(&log.dir, trust.load(connection)?),
             Self::Anchors { out, force } => anchors::show(connection, out.as_deref(), *force),
             Self::PublicKey(out) => anchors::public_key(connection, out),
-            Self::Tail { log, count, follow, filter } => {
+            Self::Tail { log, count, follow, cursor_file: Some(path), filter } => {
+                let until = match (follow, count) {
+                    (false, None) => Until::End,
+                    (false, Some(count)) => Until::Count(*count),
+                    (true, None) => Until::Signal,
+                    (true, Some(_)) => {
+                        let problem = "with --cursor-file, give either --count or --follow";
+                        return Err(CliError::Usage(problem.to_owned()));
+                    }
+                };
+                let filter = Filter::new(filter, connection.user.as_ref());
+                cursor::resume(&log.dir, path, until, &filter, output)
+            }
+            Self::Tail { log, count, follow, cursor_file: None, filter } => {
                 let filter = Filter::new(filter, connection.user.as_ref());
                 tail(
                     &log.dir,
-                    usize::try_from(*count).unwrap_or(usize::MAX),
+                    usize::try_from(count.unwrap_or(20)).unwrap_or(usize::MAX),
                     *follow,
                     &filter,
                     output,

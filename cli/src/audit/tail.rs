@@ -19,7 +19,7 @@ use crate::error::CliError;
 use crate::output::{Format, Output, eprint, json_text, table};
 
 /// How often to check the logs for new records.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Shows the last `count` matching records. With `follow`, also shows new ones as they arrive.
 pub(super) fn tail(
@@ -127,27 +127,27 @@ fn last_matching(
 }
 
 /// Widens the columns to fit `row`.
-fn widen<const N: usize>(widths: &mut [usize; N], row: &[String; N]) {
+pub(super) fn widen<const N: usize>(widths: &mut [usize; N], row: &[String; N]) {
     for (width, cell) in widths.iter_mut().zip(row) {
         *width = (*width).max(cell.chars().count());
     }
 }
 
-fn aligned<const N: usize>(widths: &[usize; N], row: &[String; N]) -> String {
+pub(super) fn aligned<const N: usize>(widths: &[usize; N], row: &[String; N]) -> String {
     let cells: Vec<_> =
         row.iter().zip(widths).map(|(cell, &width)| format!("{cell:width$}")).collect();
     cells.join("  ").trim_end().to_owned()
 }
 
-fn stdout_error(source: io::Error) -> CliError {
+pub(super) fn stdout_error(source: io::Error) -> CliError {
     CliError::Write { path: "standard output".into(), source }
 }
 
 /// Receives SIGINT and SIGTERM.
-struct Interrupt(UnixStream);
+pub(super) struct Interrupt(UnixStream);
 
 impl Interrupt {
-    fn new() -> io::Result<Self> {
+    pub(super) fn new() -> io::Result<Self> {
         let (receiver, sender) = UnixStream::pair()?;
         let signalled = Arc::new(AtomicBool::new(false));
         for signal in [SIGINT, SIGTERM] {
@@ -164,7 +164,7 @@ impl Interrupt {
     }
 
     /// Waits for a signal for at most `period`. Returns whether one arrived.
-    fn wait(&self, period: Duration) -> bool {
+    pub(super) fn wait(&self, period: Duration) -> bool {
         let mut receiver = &self.0;
         receiver.set_read_timeout(Some(period)).is_ok() && matches!(receiver.read(&mut [0]), Ok(1))
     }

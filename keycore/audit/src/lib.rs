@@ -18,6 +18,7 @@ pub mod checkpoint;
 mod coverage;
 mod entry;
 pub mod file;
+mod follower;
 mod log;
 mod management;
 mod merged;
@@ -37,6 +38,7 @@ pub use checkpoint::AuditKey;
 pub use coverage::{Coverage, Omission, OmissionCause};
 pub use entry::context::{MAX_RECORDED_CONTEXT, RecordedContext, detail_in_context};
 pub use entry::{ADMIN_RESET, Command, Entry, MAX_DETAIL, Outcome, Subject, User};
+pub use follower::{Cursor, Follower, MissingRecords, Step};
 pub use log::{AuditError, Damage, HeadLookup, Log, LogFiles, Sink};
 pub use management::{
     Gap, ManagementError, ManagementRecords, ManagementWriter, verify_with_management,

@@ -1,6 +1,8 @@
 //! Reads the log of one replica record by record and verifies the chain, in constant memory.
 
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use keycore_wire::{AuditAnchor, ClusterId};
@@ -241,6 +243,28 @@ impl<'a> Reader<'a> {
         let header = Header { replica: self.replica, boot, first, head };
         self.segment = Some(Segment { path, header, pruned: false, window });
         Ok(())
+    }
+
+    /// Returns the segment that is being read.
+    pub(crate) fn segment_file(&self) -> Option<&File> {
+        self.segment.as_ref().map(|segment| segment.window.file())
+    }
+
+    /// Whether the last record belongs in a later segment. `starts` has the first sequence number
+    /// of each segment, in order.
+    pub(crate) fn is_beyond_segment(&self, starts: &[u64]) -> bool {
+        let current = self.segment.as_ref().map(|segment| segment.header.first);
+        starts[..starts.partition_point(|start| *start < self.chain.next)].last().copied() > current
+    }
+
+    /// Whether a segment is open, and was not deleted, replaced or truncated since.
+    pub(crate) fn is_segment_in_place(&self) -> bool {
+        let Some(Segment { path, window, .. }) = &self.segment else { return false };
+        let (Ok(named), Ok(open)) = (path.metadata(), window.file().metadata()) else {
+            return false;
+        };
+        // After a damaged header, the offset can be beyond the end.
+        named.ino() == open.ino() && open.len().max(HEADER_LEN) >= window.offset()
     }
 
     /// Returns the record that [`Reader::next`] returned last.

@@ -25,6 +25,10 @@ impl Window {
         Self { file, buffer: Vec::with_capacity(CAPACITY), position: 0, offset: 0 }
     }
 
+    pub(crate) fn file(&self) -> &File {
+        &self.file
+    }
+
     /// Returns the buffered bytes that are not consumed yet.
     pub(crate) fn rest(&self) -> &[u8] {
         &self.buffer[self.position..]
