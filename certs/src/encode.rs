@@ -79,7 +79,7 @@ fn with_issuer(tbs: &[u8], issuer: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
 }
 
 /// Splits a SEQUENCE into its encoded fields.
-fn fields(der: &[u8]) -> Option<Vec<&[u8]>> {
+pub(crate) fn fields(der: &[u8]) -> Option<Vec<&[u8]>> {
     let mut rest = Any::from_der(der).ok()?.1.data;
     let mut fields = Vec::new();
     while !rest.is_empty() {
@@ -90,6 +90,6 @@ fn fields(der: &[u8]) -> Option<Vec<&[u8]>> {
     Some(fields)
 }
 
-fn sequence(fields: &[&[u8]]) -> Option<Vec<u8>> {
+pub(crate) fn sequence(fields: &[&[u8]]) -> Option<Vec<u8>> {
     Sequence::new(fields.concat().into()).to_der_vec().ok()
 }

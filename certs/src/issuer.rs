@@ -1,9 +1,13 @@
 //! Issues certificates.
 
 use crate::constraints::require_permitted;
-use crate::encode::{CERTIFICATE_SUBJECT, NoSignature, sign_with_issuer, sign_with_subject};
+use crate::encode::{
+    CERTIFICATE_SUBJECT, NoSignature, fields, sequence, sign_with_issuer, sign_with_subject,
+};
 use crate::key::{RemoteKey, SubjectKey};
-use crate::profile::{CaProfile, ClientProfile, Profile, Purpose, ServerProfile, Validity};
+use crate::profile::{
+    CaProfile, ClientProfile, Profile, Purpose, ServerProfile, Validity, set_serial_and_validity,
+};
 use crate::x509::{key_identifier, parse, require_ca};
 use crate::{Certificate, Error};
 
@@ -134,7 +138,53 @@ impl<'k, 's> Issuer<'k, 's> {
         for ancestor in self.chain.chain() {
             require_permitted(&draft, &parse(ancestor)?)?;
         }
-        let tbs = draft.tbs_certificate.as_ref();
+        self.sign(draft.tbs_certificate.as_ref())
+    }
+
+    /// Renews the certificate of a CA that this one has issued, or its own if it is a root. The
+    /// subject and all extensions stay the same, including the key identifier and any constraints.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotACa`], [`Error::WrongIssuer`], [`Error::IssuerExpired`],
+    /// [`Error::OutlivesIssuer`], [`Error::Engine`].
+    pub fn renew_ca(
+        &self,
+        old: &Certificate,
+        mut validity: Validity,
+    ) -> Result<Certificate, Error> {
+        // Positions in a TBSCertificate.
+        const SERIAL: usize = 1;
+        const ALGORITHM: usize = 2;
+        const VALIDITY: usize = 4;
+        let parsed = parse(old.der())?;
+        require_ca(&parsed)?;
+        // Nothing is copied that this key has not signed before.
+        old.verify_issuer(&self.chain)?;
+        let mut replaced = vec![ALGORITHM, VALIDITY];
+        // A root keeps its serial number, by which the certificates of easy-rsa name their issuer.
+        // Any other CA can be revoked by that number, so it must be unique.
+        if old.der() != self.chain.der() {
+            validity = self.clamp_validity(validity)?;
+            replaced.push(SERIAL);
+        }
+        let mut params = rcgen::CertificateParams::default();
+        set_serial_and_validity(&mut params, validity).map_err(Error::Encoding)?;
+        params.serial_number = self.key.serial.clone().or(params.serial_number);
+        let draft = params.self_signed(&NoSignature(self.key)).map_err(Error::Encoding)?;
+        let merged = || {
+            let new = fields(fields(draft.der())?.into_iter().next()?)?;
+            let mut content = fields(parsed.tbs_certificate.as_ref())?;
+            for &position in &replaced {
+                *content.get_mut(position)? = *new.get(position)?;
+            }
+            sequence(&content)
+        };
+        self.sign(&merged().ok_or(Error::SelfCheck)?)
+    }
+
+    fn sign(&self, tbs: &[u8]) -> Result<Certificate, Error> {
+        let ca = parse(self.chain.der())?;
         let der = self.key.encode(|key| sign_with_issuer(tbs, ca.subject().as_raw(), key))?;
         // Servers don't send the root: clients that trust it have it.
         let mut issuers = Vec::new();

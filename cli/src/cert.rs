@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use hsm_certs::{Certificate, CertificateRequest, Days, Issuer, Profile, SubjectKey, Validity};
+use keycore_wire::Attribute;
 use serde_json::json;
 use time::OffsetDateTime;
 
@@ -33,6 +34,10 @@ const MAX_FILE_LEN: usize = 256 * 1024;
 
 const OMITTED_ADVICE: &str =
     "--help has the options for a subject, names and usages. Other extensions are never copied.";
+
+const IMPORTED_WARNING: &str = "\
+     hsm: warning: if another program made a CA certificate for this key, OpenSSL refuses that \
+     CA's clients with this one. In that case, use --renew with the earlier certificate instead.";
 
 impl CertCommand {
     pub(crate) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
@@ -65,6 +70,7 @@ impl CertCommand {
             Self::CaInit {
                 key,
                 csr,
+                renew,
                 subject,
                 issuing,
                 days,
@@ -79,6 +85,10 @@ impl CertCommand {
                     (None, None) => Days::new(3650).map_err(hsm_certs::Error::from)?,
                     (None, Some(_)) => Days::new(1825).map_err(hsm_certs::Error::from)?,
                 };
+                if let Some((path, key)) = renew.as_deref().zip(key.as_ref()) {
+                    return connection
+                        .as_user(|engine| renew_ca(engine, (path, key), parent, days, out));
+                }
                 let request =
                     csr.as_ref().map(|path| read(path, CertificateRequest::from_pem_of_ca));
                 let request = request.transpose()?;
@@ -86,12 +96,16 @@ impl CertCommand {
                 let profile =
                     issuing.ca(subject, path_length.or(parent.map(|_| 0)), request_file)?;
                 connection.as_user(|engine| {
-                    let Some(parent) = parent else {
+                    let own = key.as_ref().map(|key| load_key(engine, key)).transpose()?;
+                    let output = if let Some(parent) = parent {
+                        let subject_key = subject_key(engine, request.as_ref(), key.as_ref())?;
+                        issue(engine, parent, days, out, request.as_ref(), &subject_key, &profile)?
+                    } else {
                         let key = key.as_ref().ok_or_else(no_subject_key)?;
-                        return self_signed(engine, key, days, out, &profile);
+                        self_signed(engine, key, days, out, &profile)?
                     };
-                    let subject_key = subject_key(engine, request.as_ref(), key.as_ref())?;
-                    issue(engine, parent, days, out, request.as_ref(), &subject_key, &profile)
+                    let is_local = own.is_none_or(|it| it.info().attributes.has(Attribute::Local));
+                    Ok(if is_local { output } else { output.note(IMPORTED_WARNING) })
                 })
             }
             Self::Issue { csr, key, issuer, issuer_key, server, issuing, days, out } => {
@@ -134,6 +148,34 @@ fn self_signed(
     write_certificate(out, &certificate)
 }
 
+/// Renews the CA with this file and key.
+fn renew_ca(
+    engine: &UserClient,
+    (path, key): (&Path, &KeyArgument),
+    parent: Option<(&Path, &KeyArgument)>,
+    days: Days,
+    out: &OutputFile,
+) -> Result<Output, CliError> {
+    let public = load_key(engine, key)?;
+    let old = read(path, |pem| Issuer::new(pem, &public))?.certificate().clone();
+    if let Some(parent) = parent {
+        let output = issue_with(engine, parent, days, out, None, &|issuer, validity| {
+            issuer.renew_ca(&old, validity)
+        })?;
+        return Ok(output.note(
+            "It has a new serial number. If easy-rsa issued certificates with the old one, they \
+             still need that in their chains.",
+        ));
+    }
+    if old.normalized_issuer()? != old.normalized_subject()? {
+        return Err(CliError::Usage("this is not a root: give --issuer and --issuer-key".into()));
+    }
+    let root = sign(engine, key, Some(days), &|key, now| {
+        Ok(Issuer::new(old.pem().as_bytes(), key)?.renew_ca(&old, Validity::starting(now, days))?)
+    })?;
+    write_certificate(out, &root)
+}
+
 fn subject_key(
     engine: &UserClient,
     request: Option<&CertificateRequest>,
@@ -152,19 +194,34 @@ fn no_subject_key() -> CliError {
 /// Issues a certificate from the CA with this file and key, records it, and writes it.
 fn issue(
     engine: &UserClient,
-    (path, key): (&Path, &KeyArgument),
+    ca: (&Path, &KeyArgument),
     days: Days,
     out: &OutputFile,
     request: Option<&CertificateRequest>,
     subject_key: &SubjectKey,
     profile: &Profile,
 ) -> Result<Output, CliError> {
+    issue_with(engine, ca, days, out, request, &|issuer, validity| {
+        issuer.certify(subject_key, profile, validity)
+    })
+}
+
+type Build<'a> = dyn Fn(&Issuer<'_, '_>, Validity) -> Result<Certificate, hsm_certs::Error> + 'a;
+
+fn issue_with(
+    engine: &UserClient,
+    (path, key): (&Path, &KeyArgument),
+    days: Days,
+    out: &OutputFile,
+    request: Option<&CertificateRequest>,
+    build: &Build<'_>,
+) -> Result<Output, CliError> {
     // The file may be a pipe, so it is read only once.
     let public = load_key(engine, key)?;
     let ca = read(path, |pem| Issuer::new(pem, &public))?.certificate().clone();
     let certificate = sign(engine, key, Some(days), &|key, now| {
         let issuer = Issuer::new(ca.chain_pem().as_bytes(), key)?;
-        Ok(issuer.certify(subject_key, profile, Validity::starting(now, days))?)
+        Ok(build(&issuer, Validity::starting(now, days))?)
     })?;
     let (recorded, warnings) =
         revocation::record_issue(engine, (&ca, public.info()), &certificate)?;

@@ -50,7 +50,7 @@ pub(crate) enum CertCommand {
         out: OutputFile,
     },
     /// Create a CA certificate: a root, or with --issuer an intermediate CA
-    #[command(group(any_of(&["cn", "subject", "as_requested"])))]
+    #[command(group(any_of(&["cn", "subject", "as_requested", "renew"])))]
     CaInit {
         /// The CA's key (usage sign)
         #[arg(long, required_unless_present = "csr", conflicts_with = "csr")]
@@ -58,6 +58,11 @@ pub(crate) enum CertCommand {
         /// Request of an intermediate CA whose key is elsewhere
         #[arg(long, value_name = "FILE", requires = "issuer")]
         csr: Option<PathBuf>,
+        /// The CA's current certificate, whose name, key identifier and extensions are kept
+        #[arg(long, value_name = "FILE")]
+        #[arg(conflicts_with_all = ["csr", "cn", "organization", "subject", "as_requested"])]
+        #[arg(conflicts_with_all = ["crl_url", "path_length"])]
+        renew: Option<PathBuf>,
         #[command(flatten)]
         subject: SubjectArguments,
         #[command(flatten)]

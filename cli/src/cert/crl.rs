@@ -1,7 +1,7 @@
 //! `hsm cert crl` and `import-crl`.
 
 use std::collections::BTreeSet;
-use std::fs::{self, Permissions};
+use std::fs::{self, File, Permissions, TryLockError};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -70,6 +70,7 @@ impl Crl {
         state.observe(&list);
         let old = serials(&replaced);
         let new = serials(core::slice::from_ref(&list));
+        let lock = self.out.file().and_then(lock_directory);
         if serials(&self.replaced(&ca)?).iter().any(|it| !old.contains(it) && !new.contains(it)) {
             return Err(CliError::NotPerformed {
                 problem: "another command has just added revocations to the file",
@@ -89,6 +90,7 @@ impl Crl {
         });
         let counts = format!("{} revoked, {added} added, {removed} removed", new.len());
         let output = self.out.write(&format!("the revocation list ({counts})"), &pem, data)?;
+        drop(lock);
         let warnings = [
             self.make_readable(&pem).err().map(|error| format!("can't set mode 0644: {error}")),
             state
@@ -167,7 +169,11 @@ impl ImportCrl {
                     ADVICE,
                 ));
             }
-            let Merged { entries, imported, state } = Merged::new(engine, &ca, &lists)?;
+            let Merged { entries, imported, mut state } = Merged::new(engine, &ca, &lists)?;
+            // Even an empty list shows that the CA was in use before its records began.
+            if !state.has_signed {
+                state.unrecorded_until = state.unrecorded_until.max(Entry::new(&ca)?.not_after);
+            }
             state.save(engine)?;
             let listed = serials(&lists);
             let undone = entries.values().filter(|it| it.undone && listed.contains(&it.serial));
@@ -235,6 +241,17 @@ fn next_list(
         list.this_update = list.this_update.max(now.min(previous + Duration::SECOND));
     }
     Ok(list)
+}
+
+/// Keeps other commands from replacing `file` between its last check and its replacement. Any
+/// reader of the directory can hold this lock, so publishing waits only ten seconds for it.
+fn lock_directory(file: &Path) -> Option<File> {
+    let directory = File::open(std::path::absolute(file).ok()?.parent()?).ok()?;
+    for _ in 0..500 {
+        let Err(TryLockError::WouldBlock) = directory.try_lock() else { break };
+        std::thread::sleep(core::time::Duration::from_millis(20));
+    }
+    Some(directory)
 }
 
 fn serials(lists: &[RevocationList]) -> BTreeSet<String> {

@@ -1,7 +1,7 @@
 //! Builds the content of a certificate from the options and from a request.
 //!
 //! Servers authorize clients by their subjects and alternative names. So without `--as-requested`,
-//! a request supplies only the common name, the organization, and the names of a server.
+//! a request supplies only the common name, the organization, and a server's host names.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -66,7 +66,7 @@ pub(crate) struct ServerArguments {
 /// The options of a certificate that a CA signs.
 #[derive(Args)]
 pub(crate) struct IssuingArguments {
-    /// Copy the request's whole subject, and a client's alternative names. Read the request first
+    /// Copy the request's whole subject and all its alternative names. Read the request first
     #[arg(long, conflicts_with_all = ["cn", "organization", "subject"])]
     as_requested: bool,
     /// URL at which you publish the issuer's revocation list (CRL distribution point); may be
@@ -148,8 +148,22 @@ impl IssuingArguments {
         file: Option<RequestFile<'_>>,
     ) -> Result<Profile, CliError> {
         let mut profile = self.apply(server.to_profile()?, file)?;
-        if let Some(file @ (_, request)) = file {
+        if let Some(file @ (path, request)) = file {
+            let has_given_names = profile.has_alternative_names();
             copy_names(&mut profile, file)?;
+            // A URI such as a SPIFFE ID is an identity that a check of the host names would miss.
+            if let Some(uri) = profile.uris.first()
+                && !has_given_names
+                && !self.as_requested
+            {
+                return Err(CliError::Content {
+                    path: path.to_owned(),
+                    problem: format!("the request asks for the URI {:?}", uri.as_str()),
+                    advice: Some(format!(
+                        "{OVERRIDE_NAMES_ADVICE}, and --as-requested copies them"
+                    )),
+                });
+            }
             if !profile.has_alternative_names() {
                 // The common name, if it is a host.
                 profile.names = server_names(request.names().to_vec())?;

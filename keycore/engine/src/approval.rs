@@ -7,6 +7,7 @@
 
 pub(crate) mod key;
 pub(crate) mod reachability;
+pub(crate) mod revocations;
 
 use core::time::Duration;
 use std::cell::RefCell;
@@ -42,6 +43,8 @@ pub(crate) struct ApprovalQuery<'a> {
     pub(crate) now: Now,
     /// The audit note that names the approvers of a key operation, set once they are known.
     pub(crate) approved: RefCell<Option<String>>,
+    /// The entries of the uploaded message, if it is a revocation list that needs approvals.
+    pub(crate) uploaded_list: RefCell<Option<revocations::Serials>>,
     /// Whether this is a dry run. A dry run ignores all approvals, so that it changes nothing.
     pub(crate) is_dry_run: bool,
 }

@@ -29,7 +29,7 @@ use keycore_wire::{
 };
 
 use crate::approval::key::KeyApproval;
-use crate::approval::{ApprovalQuery, reachability};
+use crate::approval::{ApprovalQuery, reachability, revocations};
 use crate::crypto::material::Material;
 use crate::crypto::private_key::spki_sha256;
 use crate::denial::Denial;
@@ -201,6 +201,9 @@ pub(crate) fn delete_records(
 ) -> Result<(), Denial> {
     given_names::put(txn, &key.content, &GivenNames::default())?;
     extension::put(txn, &key.content, &KeyExtension::default())?;
+    if key.content.info.spki_sha256.is_some() {
+        revocations::delete(txn, key.content.info.id)?;
+    }
     txn.delete::<PublicKeyPart>(key.id, key.version);
     // Both records were written in one commit, so they have the same version. If not, the commit
     // fails.

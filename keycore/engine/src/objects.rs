@@ -14,7 +14,7 @@ use crate::page::Page;
 use crate::policy::Permission;
 use crate::state::Engine;
 use crate::store::read::PlainRecord;
-use crate::store::records::StoredObject;
+use crate::store::records::{StoredObject, User};
 use crate::store::seal::{SealingKeys, TagKind};
 use crate::store::transaction::Transaction;
 use crate::store::{name_index, user_index};
@@ -263,10 +263,10 @@ fn check_limits(
     content: &ObjectContent,
 ) -> Result<(), Denial> {
     let group = owner_group(txn.keys(), owner);
-    for (group, max, scope_name) in [
-        (None, engine.options.max_objects, "the cluster"),
-        (Some(&group), engine.options.max_user_objects, "the user"),
-    ] {
+    let user_max = engine.options.max_user_objects.min(engine.options.max_objects);
+    for (group, max, scope_name) in
+        [(None, engine.options.max_objects, "the cluster"), (Some(&group), user_max, "the user")]
+    {
         // A CA's routine records leave room for other objects, and no other object takes the room
         // for revocations.
         let (max, scope) = match content.label.as_str().split_once(':') {
@@ -274,12 +274,33 @@ fn check_limits(
             Some(("revoked" | "crl", _)) => (max.saturating_mul(2), " for revocations"),
             _ => (max, ""),
         };
-        if txn.count::<StoredObject>(group)? >= max {
+        let mut count = txn.count::<StoredObject>(group)?;
+        if count >= max && group.is_none() {
+            count = count.saturating_sub(count_in_reserves(txn, user_max)?);
+        }
+        if count >= max {
             let detail = format!("{scope_name} has {max} objects, which is the limit{scope}");
             return Err(Denial::new(RefusalCode::LimitReached, detail));
         }
     }
     Ok(())
+}
+
+/// Counts the objects that users have in their room for revocations, beyond `user_max`. The
+/// cluster's limit excludes them, because any user could otherwise take the room of the others.
+fn count_in_reserves(txn: &mut Transaction<'_>, user_max: u64) -> Result<u64, Denial> {
+    let mut count = 0;
+    let mut after = None;
+    loop {
+        let users = txn.scan::<User>(None, after, BATCH_SIZE)?;
+        let Some(last) = users.last() else { return Ok(count) };
+        after = Some(last.id);
+        for user in users {
+            let group = owner_group(txn.keys(), UserId(user.id.0));
+            count +=
+                txn.count::<StoredObject>(Some(&group))?.saturating_sub(user_max).min(user_max);
+        }
+    }
 }
 
 fn no_object() -> Denial {

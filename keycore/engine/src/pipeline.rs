@@ -189,6 +189,7 @@ fn authorize_and_execute(
         caller,
         now,
         approved: RefCell::new(None),
+        uploaded_list: RefCell::new(None),
         is_dry_run: false,
     };
     let permission = authorized.approve(&query)?;
@@ -677,6 +678,7 @@ fn dry_run(
         caller,
         now,
         approved: RefCell::new(None),
+        uploaded_list: RefCell::new(None),
         is_dry_run: true,
     };
     let permission = policy::authorize(action, requester)?.approve(&query)?;

@@ -8,6 +8,7 @@
 use keycore_store::{GroupTag, RecordId};
 use keycore_wire::{KeyId, KeyInfo, QuorumService, QuorumTokenId, Request, Role, UserId, UserName};
 
+use crate::approval::revocations::Serials;
 use crate::approval::{
     ApprovalQuery, approval_text, approvers, check_still_valid, not_proposed_in_session,
     operation_tag, required, settings,
@@ -136,6 +137,14 @@ impl KeyApproval {
         let Some(id) = self.proposal else { return Ok(()) };
         let found = txn.load::<KeyProposal>(id)?.ok_or_else(|| required("the token was used"))?;
         let names = self.check_approvals(txn, &found.content.proposal, query)?;
+        let list = match query.request {
+            Request::Sign(sign) => Serials::from_message(sign.message),
+            Request::SignData(sign) if !sign.prehashed => Serials::from_message(sign.data),
+            _ => query.uploaded_list.borrow().clone(),
+        };
+        if let Some((list, key)) = list.zip(self.keys.first()) {
+            list.record(txn, *key, &found.content.proposal.text)?;
+        }
         txn.delete::<KeyProposal>(found.id, found.version);
         let names: Vec<_> = names.iter().map(UserName::as_str).collect();
         let audit_note =

@@ -10,7 +10,8 @@ use keycore_wire::{
 use super::crypto::{check_length, replied, with_predecessor_hint};
 use super::record::AuditData;
 use super::{Context, OperationOutcome};
-use crate::approval::key::KeyApproval;
+use crate::approval::key::{KeyApproval, needs_approval};
+use crate::approval::revocations::Serials;
 use crate::crypto::extended;
 use crate::denial::Denial;
 use crate::policy::Permission;
@@ -59,6 +60,10 @@ pub(super) fn sign_uploaded(
     let messages = &context.engine.messages;
     let connection = context.caller.connection;
     let user = permission.actor()?;
+    if needs_approval(context.query.request, &key.info) {
+        let list = messages.read(connection, user, sha256, Serials::from_message)?;
+        *context.query.uploaded_list.borrow_mut() = list;
+    }
     match (key.device(), context.device_reply) {
         (None, _) => sign(&messages.take(connection, user, sha256)?),
         // So does a request that the device's queue refuses.

@@ -11,6 +11,7 @@ use crate::approval::key::{
     MAX_USER_PROPOSALS, approving_users, may_use, needs_approval, proposer_group,
     required_approvals, service_for, service_of,
 };
+use crate::approval::revocations::Serials;
 use crate::approval::{ApprovalQuery, approval_text, check_still_valid, operation_tag, settings};
 use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
@@ -48,17 +49,22 @@ pub(super) fn propose(
     dry_run(operation)?;
     let description = approval_text(operation);
     let digest = sha256(description.as_bytes());
+    let describe = |key: KeyId, message: &[u8]| -> Result<String, Denial> {
+        let list = Serials::from_message(message);
+        let removals = list.map(|list| engine.transact(|txn| list.compare(txn, key)));
+        Ok(x509::describe(message, &removals.transpose()?.unwrap_or_default()))
+    };
     // This is not part of the digest, so that engines of earlier releases accept the token.
     let content = match operation {
-        Request::Sign(sign) => x509::describe(sign.message),
-        Request::SignData(sign) if !sign.prehashed => x509::describe(sign.data),
+        Request::Sign(sign) => describe(sign.key, sign.message)?,
+        Request::SignData(sign) if !sign.prehashed => describe(sign.key, sign.data)?,
         // A client that has not uploaded the message gets a token with only its hash.
         Request::SignUploaded(sign) => {
             let connection = query.caller.connection;
             engine
                 .messages
-                .read(connection, proposer, sign.sha256, x509::describe)
-                .unwrap_or_default()
+                .read(connection, proposer, sign.sha256, |message| describe(sign.key, message))
+                .unwrap_or_else(|_| Ok(String::new()))?
         }
         _ => String::new(),
     };

@@ -13,20 +13,20 @@ use x509_parser::prelude::{
     X509CertificationRequestInfo, X509Extension, X509Name, oid_registry, oid2abbrev,
 };
 
+use crate::approval::revocations::MAX_MESSAGE_LEN;
 use crate::crypto::private_key::spki_sha256;
 
 /// Maximum length of a description, in bytes. A user's proposals must fit in one reply.
 const MAX_LEN: usize = 6000;
 
-/// Maximum length of a message that is decoded, in bytes. Decoding takes many times that memory.
-const MAX_MESSAGE_LEN: usize = 4 << 20;
-
-/// Returns the lines that describe a message, or nothing if it is of no known kind.
-pub(super) fn describe(message: &[u8]) -> String {
+/// Returns the lines that describe a message, or nothing if it is of no known kind. Those of a
+/// revocation list include `removals`.
+pub(super) fn describe(message: &[u8], removals: &str) -> String {
     if message.len() > MAX_MESSAGE_LEN {
         return String::new();
     }
-    let lines = certificate(message).or_else(|| request(message)).or_else(|| list(message));
+    let lines =
+        certificate(message).or_else(|| request(message)).or_else(|| list(message, removals));
     let mut text = String::new();
     let mut omitted = 0;
     for line in lines.unwrap_or_default() {
@@ -79,10 +79,11 @@ fn request(message: &[u8]) -> Option<Vec<String>> {
     Some(lines)
 }
 
-fn list(message: &[u8]) -> Option<Vec<String>> {
+fn list(message: &[u8], removals: &str) -> Option<Vec<String>> {
     let Ok(([], content)) = TbsCertList::from_der(message) else { return None };
     let mut lines = vec![
         "signs: revocation list".to_owned(),
+        removals.to_owned(),
         format!("not-before: {}", time(content.this_update)),
         format!("not-after: {}", content.next_update.map_or_else(|| "never".to_owned(), time)),
         format!("issuer: {:?}", distinguished_name(&content.issuer)),
@@ -213,11 +214,15 @@ mod tests {
 
     #[test]
     fn content_can_neither_add_a_line_nor_be_omitted_silently() {
-        let text = describe(&content(|params| {
-            params.distinguished_name.push(DnType::CommonName, "a\nca: no\u{202e}");
-            let unknown = |length| CustomExtension::from_oid_content(&[1, 2, 3], vec![7; length]);
-            params.custom_extensions = vec![unknown(MAX_LEN), unknown(2)];
-        }));
+        let text = describe(
+            &content(|params| {
+                params.distinguished_name.push(DnType::CommonName, "a\nca: no\u{202e}");
+                let unknown =
+                    |length| CustomExtension::from_oid_content(&[1, 2, 3], vec![7; length]);
+                params.custom_extensions = vec![unknown(MAX_LEN), unknown(2)];
+            }),
+            "",
+        );
         for line in [
             r#"subject: "CN=a\nca: no\u{202e}""#,
             r#"names: DNS:"a.example", IP:::1"#,
@@ -231,11 +236,11 @@ mod tests {
     #[test]
     fn changed_bytes_cause_no_panic() {
         let valid = content(|_| {});
-        assert_eq!(describe(&[&valid[..], &[0]].concat()), "");
+        assert_eq!(describe(&[&valid[..], &[0]].concat(), ""), "");
         for bit in 0..8 * valid.len() {
             let mut changed = valid.clone();
             changed[bit / 8] ^= 1 << (bit % 8);
-            assert!(describe(&changed).chars().all(|c| c == '\n' || !c.is_control()));
+            assert!(describe(&changed, "").chars().all(|c| c == '\n' || !c.is_control()));
         }
     }
 }

@@ -115,6 +115,7 @@ fn each_part_of_a_request_is_certified_or_noted() {
     assert_eq!([&given, &copied], [&requested; 2]);
 
     for (command, problem) in [
+        ("issue --csr ann.csr", "asks for the URI"),
         ("issue-client --csr odd.csr --as-requested", "give --subject"),
         ("issue-client --csr mail.csr --as-requested", "the e-mail address"),
         ("issue-client --csr empty.csr --as-requested", "no subject"),

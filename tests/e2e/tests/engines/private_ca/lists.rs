@@ -79,6 +79,8 @@ fn an_easy_rsa_ca_moves_in_with_its_revocations() {
     let options = "-crl_check -CRLfile clients.crl";
     let revoked = || ["ann.crt", "ben.crt"].map(|file| is_revoked(cluster, options, file));
     assert_eq!(revoked(), [true, false]);
+    hsm(cluster, "cert ca-init --key clients --renew root.pem --days 5000 --out root.pem --force");
+    assert_eq!(revoked(), [true, false]);
     assert_refused(cluster, "key delete clients --yes", "--abandon-certificates");
 
     hsm(cluster, "cert revoke --file pki/issued/ben.crt --issuer root.pem --issuer-key clients");
@@ -126,6 +128,96 @@ fn approvers_see_a_long_list_with_the_entries_of_the_replaced_file() {
     assert!(token.contains("reason: KeyCompromise, invalid-since: 2024-01-01T"), "{token}");
     shell(cluster, &line);
     assert!(entries(cluster, "old.crl") == before);
+    assert!(field(&token, "removed-entries: ").starts_with("UNKNOWN"));
+
+    let serial = format!("40{:038x}", 1400);
+    hsm(cluster, &format!("--user ca cert unrevoke $CA --serial {serial}"));
+    let token = approve(cluster, &line);
+    assert_eq!([field(&token, "removed-entries: "), field(&token, "REMOVED: ")], ["1", &serial]);
+    shell(cluster, &line);
+}
+
+#[test]
+fn no_approved_list_removes_an_entry_unseen() {
+    let cluster = &cluster();
+    for name in ["qa", "security"] {
+        approvers::create(cluster, name, "crypto-user");
+    }
+    cluster.json("ca", "login");
+    outside_ca(cluster, 0);
+    hsm(
+        cluster,
+        "--user ca key import --label ca --file ca.key --share-with qa,security \
+         --quorum-usage 2",
+    );
+    let propose = |line: &str| {
+        let token = approve(cluster, line);
+        field(&token, "removed-entries: ").to_owned()
+    };
+    let [early, full, late] =
+        [1, 2, 3].map(|days| format!("hsm --user ca cert crl {ISSUER} --days {days}"));
+    propose(&early);
+    hsm(cluster, "--user ca cert revoke $CA --serial 01 --unknown");
+    propose(&full);
+    shell(cluster, &full);
+    for object in hsm(cluster, "--user ca object list")["objects"].as_array().unwrap() {
+        hsm(
+            cluster,
+            &format!("--user ca object delete {} --yes --forget-revocations", object["id"]),
+        );
+    }
+    let refused = cluster.shell(&early);
+    assert!(refused.stderr.contains("its token does not show"), "{refused:?}");
+    assert_eq!(propose(&late), "1");
+    shell(cluster, &late);
+    assert_eq!(propose(&full), "0");
+
+    let renew = "hsm --user ca cert ca-init --key ca --renew ca.pem";
+    approve(cluster, renew);
+    shell(cluster, renew);
+}
+
+#[test]
+fn a_renewed_ca_keeps_what_another_program_gave_it() {
+    let cluster = &under_an_offline_root();
+    hsm(cluster, "key import --label root --file root.key");
+    assert!(shell(cluster, "hsm cert ca-init --key root --cn Root 2>&1").contains("--renew"));
+    assert_refused(cluster, "cert ca-init --key ca --renew ca.pem", "not a root");
+    assert_refused(cluster, "cert ca-init --key ca --renew root.pem", "public keys differ");
+    publish(cluster);
+    for (name, options) in [("root", ""), ("ca", "--issuer root.pem --issuer-key root")] {
+        let show = format!("openssl x509 -in {name}.pem -noout");
+        let content = format!("{show} -text -certopt no_serial,no_validity,no_sigdump");
+        let before = shell(cluster, &content);
+        let files = format!("--renew {name}.pem --out {name}.pem --force");
+        hsm(cluster, &format!("cert ca-init --key {name} {files} {options}"));
+        assert_eq!(shell(cluster, &content), before);
+        shell(cluster, &format!("{show} -checkend {}", 1800 * 86_400));
+        assert!(!is_revoked(cluster, VERIFY, "0.pem"));
+    }
+}
+
+#[test]
+fn importing_an_empty_list_protects_the_key() {
+    let cluster = &cluster();
+    cluster.json("ca", "login");
+    outside_ca(cluster, 0);
+    hsm(cluster, "key import --label ca --file ca.key");
+    hsm(cluster, "cert import-crl $CA --file old.crl");
+    assert_refused(cluster, "key delete ca --yes", "--abandon-certificates");
+}
+
+#[test]
+fn revocations_take_no_room_from_other_users() {
+    let cluster = &with_root("max-objects = 4\nmax-user-objects = 2\n");
+    let create = |label| format!("object create --label {label} --file ca.pem");
+    for label in ["a", "b", "revoked:c", "crl:d"] {
+        hsm(cluster, &create(label));
+    }
+    assert_refused(cluster, &create("revoked:e"), "limit for revocations");
+    for label in ["a", "b", "revoked:c", "crl:d"] {
+        cluster.json("web", &create(label));
+    }
 }
 
 #[test]
@@ -297,6 +389,8 @@ fn issuing_leaves_room_for_revocations_and_other_users() {
     publish(cluster);
     assert!(is_revoked(cluster, VERIFY, "ann.pem"));
     hsm(cluster, "cert revoke $CA --serial 01 --unknown");
-    assert_refused(cluster, "cert revoke $CA --serial 02 --unknown", "limit for revocations");
-    assert_eq!(publish(cluster), [2, 1, 0]);
+    hsm(cluster, "cert revoke $CA --serial 02 --unknown");
+    assert_refused(cluster, "cert revoke $CA --serial 03 --unknown", "limit for revocations");
+    assert_eq!(publish(cluster), [3, 2, 0]);
+    cluster.json("web", "object create --label revoked:other --file ca.pem");
 }
