@@ -9,7 +9,7 @@ use serde::Deserialize;
 use tokio::sync::Mutex;
 
 use super::error::AcmeError;
-use super::https::HttpsClient;
+use super::https::{HttpsClient, or_default};
 use crate::config::AcmeUrl;
 
 /// How long a directory is cached. CAs rate-limit requests for it.
@@ -22,13 +22,14 @@ pub(super) struct Directory {
     pub(super) new_nonce: AcmeUrl,
     pub(super) new_account: AcmeUrl,
     pub(super) new_order: AcmeUrl,
-    pub(super) renewal_info: Option<AcmeUrl>,
     // Untyped, so that a malformed one does not affect orders.
+    #[serde(default)]
+    renewal_info: serde_json::Value,
     #[serde(default)]
     key_change: serde_json::Value,
     #[serde(default)]
     revoke_cert: serde_json::Value,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_default")]
     pub(super) meta: Meta,
 }
 
@@ -37,6 +38,7 @@ pub(super) struct Directory {
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Meta {
     /// Whether new accounts require an external account binding.
+    #[serde(deserialize_with = "or_default")]
     pub(super) external_account_required: bool,
     /// An object with the certificate profiles by name (draft-ietf-acme-profiles). Untyped, so that
     /// a malformed one affects only the sites that set a profile.
@@ -48,6 +50,11 @@ pub(super) struct Meta {
 impl Directory {
     pub(super) async fn fetch(https: &HttpsClient, url: &AcmeUrl) -> Result<Self, AcmeError> {
         https.request(Method::GET, url, None).await?.success()?.json()
+    }
+
+    pub(super) fn renewal_info(&self) -> Result<Option<AcmeUrl>, AcmeError> {
+        let malformed = |_| AcmeError::Malformed("renewalInfo is not an https:// URL");
+        Option::deserialize(&self.renewal_info).map_err(malformed)
     }
 
     pub(super) fn key_change(&self) -> Result<AcmeUrl, AcmeError> {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use http::StatusCode;
 use keycore_wire::{AcmeText, InvalidName, KeyId, KeyLabel, RefusalCode};
 use serde::Deserialize;
+use serde_json::Value;
 use time::OffsetDateTime;
 
 use crate::certs::chain::ChainError;
@@ -102,8 +103,11 @@ pub(super) enum AcmeError {
     Refused { status: StatusCode, problem: Problem, retry_after: Option<Duration> },
     /// An error response without a problem document. It may come from a load balancer in front of
     /// the CA, and so says nothing about the order.
-    #[error("the CA responded: status {status}")]
-    HttpStatus { status: StatusCode, retry_after: Option<Duration> },
+    #[error(
+        "the CA responded: status {status}{}",
+        reason.as_ref().map(|it| format!(": {}", sanitize(it))).unwrap_or_default()
+    )]
+    HttpStatus { status: StatusCode, reason: Option<String>, retry_after: Option<Duration> },
     /// The order reached a final state without a certificate (RFC 8555, section 7.1.6).
     #[error("the CA marked the order as invalid: {0}")]
     OrderInvalid(Problem),
@@ -283,21 +287,15 @@ fn other_challenge_hint(other: Option<&str>) -> String {
 /// A problem document, which explains why the CA rejected a request (RFC 8555, section 6.7; RFC
 /// 9457).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[serde(default)]
+#[serde(from = "Value")]
 pub(super) struct Problem {
-    #[serde(rename = "type")]
     kind: String,
     detail: String,
-    subproblems: Vec<Subproblem>,
+    /// The descriptions of the first few subproblems.
+    subproblems: Vec<String>,
     /// The URL of a page for the operator, if an action such as accepting new terms is required
     /// (RFC 8555, section 7.3.3).
     instance: String,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[serde(default)]
-struct Subproblem {
-    detail: String,
 }
 
 /// The prefix of the types of ACME's problems.
@@ -328,8 +326,34 @@ impl Problem {
 
     /// Whether the problem has neither a type nor a description.
     pub(super) fn is_empty(&self) -> bool {
-        self.kind.is_empty() && self.detail.is_empty()
+        self.kind.is_empty() && self.detail.is_empty() && self.subproblems.is_empty()
     }
+}
+
+impl From<Value> for Problem {
+    /// Reads each field by itself, so that a null or malformed one hides no other.
+    fn from(json: Value) -> Self {
+        let subproblems = json["subproblems"].as_array().into_iter().flatten().filter_map(|it| {
+            let detail = text_of(&it["detail"]).or_else(|| text_of(&it["type"]))?;
+            Some(match text_of(&it["identifier"]["value"]) {
+                Some(name) if !detail.contains(&name) => format!("{name}: {detail}"),
+                _ => detail,
+            })
+        });
+        let kind = text_of(&json["type"]);
+        // A title alone may come from a load balancer.
+        let title = text_of(&json["title"]).filter(|_| kind.is_some());
+        Self {
+            kind: kind.unwrap_or_default(),
+            detail: text_of(json.get("detail").unwrap_or(&json)).or(title).unwrap_or_default(),
+            subproblems: subproblems.take(3).collect(),
+            instance: text_of(&json["instance"]).unwrap_or_default(),
+        }
+    }
+}
+
+fn text_of(json: &Value) -> Option<String> {
+    json.as_str().filter(|it| !it.is_empty()).map(str::to_owned)
 }
 
 impl fmt::Display for Problem {
@@ -337,10 +361,8 @@ impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let detail = if self.detail.is_empty() { "no reason" } else { &self.detail };
         write!(f, "{:.MAX_DETAIL_LEN$}", printable(detail))?;
-        for subproblem in
-            self.subproblems.iter().take(3).filter(|subproblem| !subproblem.detail.is_empty())
-        {
-            write!(f, "; {}", sanitize(&subproblem.detail))?;
+        for subproblem in &self.subproblems {
+            write!(f, "; {}", sanitize(subproblem))?;
         }
         if self.is("userActionRequired") && !self.instance.is_empty() {
             write!(f, "; see {}", sanitize(&self.instance))?;

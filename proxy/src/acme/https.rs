@@ -4,7 +4,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::header::{
@@ -13,6 +13,9 @@ use http::header::{
 use http::{HeaderValue, Method, Request, StatusCode};
 use http_body_util::Full;
 use rustls::ClientConfig;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
@@ -24,6 +27,9 @@ use crate::outgoing::http_client;
 /// How long one request may take, from resolving the name to the end of the response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long a second host of the CA is left alone after a timeout.
+const SECOND_HOST_PAUSE: Duration = Duration::from_secs(600);
+
 /// Maximum size of a response body, in bytes. A certificate chain takes about 10 KiB.
 const MAX_BODY_SIZE: usize = 1024 * 1024;
 
@@ -32,8 +38,9 @@ pub(super) struct HttpsClient {
     ca: Option<PathBuf>,
     /// Loaded on first use and after a connection error, so that a repaired `ca` needs no reload.
     tls: Mutex<Option<Arc<ClientConfig>>>,
-    /// The CA's directory. All requests go to its host and port.
+    /// The CA's directory. All signed requests go to its host and port.
     directory: AcmeUrl,
+    second_host_timed_out_at: Mutex<Option<Instant>>,
     proxy: HttpProxy,
     pub(super) request_timeout: Duration,
 }
@@ -46,13 +53,14 @@ pub(super) struct Reply {
 }
 
 impl HttpsClient {
-    /// Returns a client for the server of `directory` and no other. It trusts the anchors in the
-    /// file `ca`, or the system's.
+    /// Returns a client for the CA of `directory`. It trusts the anchors in the file `ca`, or the
+    /// system's.
     pub(super) fn new(ca: Option<&Path>, directory: &AcmeUrl) -> Self {
         Self {
             ca: ca.map(Path::to_owned),
             tls: Mutex::default(),
             directory: directory.clone(),
+            second_host_timed_out_at: Mutex::default(),
             proxy: HttpProxy::default(),
             request_timeout: REQUEST_TIMEOUT,
         }
@@ -91,6 +99,36 @@ impl HttpsClient {
         if !url.same_origin(&self.directory) {
             return Err(AcmeError::ForeignOrigin { host: url.host().to_owned(), port: url.port() });
         }
+        self.send(method, url, body).await
+    }
+
+    /// Sends an unsigned GET, which may go to another origin: ZeroSSL and Sectigo serve renewal
+    /// information from a second host. The same trust anchors apply.
+    pub(super) async fn get_renewal_info(&self, url: &AcmeUrl) -> Result<Reply, AcmeError> {
+        // If a firewall admits only the first host, a timeout for each site would delay renewals.
+        if self
+            .second_host_timed_out_at
+            .lock()
+            .await
+            .is_some_and(|it| it.elapsed() < SECOND_HOST_PAUSE)
+        {
+            return Err(self.timeout_error(url));
+        }
+        let outcome = self.send(Method::GET, url, None).await;
+        if matches!(outcome, Err(AcmeError::RequestTimeout { .. }))
+            && !url.same_origin(&self.directory)
+        {
+            *self.second_host_timed_out_at.lock().await = Some(Instant::now());
+        }
+        outcome
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        url: &AcmeUrl,
+        body: Option<Vec<u8>>,
+    ) -> Result<Reply, AcmeError> {
         let tls = self.tls().await?;
         match timeout(self.request_timeout, self.exchange(&tls, method, url, body)).await {
             Ok(Ok(reply)) => Ok(reply),
@@ -98,11 +136,12 @@ impl HttpsClient {
                 *self.tls.lock().await = None;
                 Err(AcmeError::Unreachable { host: url.host().to_owned(), source })
             }
-            Err(_) => Err(AcmeError::RequestTimeout {
-                host: url.host().to_owned(),
-                after: self.request_timeout,
-            }),
+            Err(_) => Err(self.timeout_error(url)),
         }
+    }
+
+    fn timeout_error(&self, url: &AcmeUrl) -> AcmeError {
+        AcmeError::RequestTimeout { host: url.host().to_owned(), after: self.request_timeout }
     }
 
     async fn exchange(
@@ -169,19 +208,32 @@ impl Reply {
         }
         let status = self.status;
         let retry_after = self.retry_after();
-        Err(match serde_json::from_slice::<Problem>(&self.body) {
-            Ok(problem) if !problem.is_empty() => {
+        let body: Value =
+            serde_json::from_str(&String::from_utf8_lossy(&self.body)).unwrap_or_default();
+        // Vault sends `errors` while it is sealed, and for a wrong path.
+        let reason =
+            [&body["errors"][0], &body["title"], &body].into_iter().find_map(Value::as_str);
+        let reason = reason.map(str::to_owned);
+        Err(match body.is_object().then(|| Problem::from(body)) {
+            Some(problem) if !problem.is_empty() => {
                 AcmeError::Refused { status, problem, retry_after }
             }
-            _ => AcmeError::HttpStatus { status, retry_after },
+            _ => AcmeError::HttpStatus { status, reason, retry_after },
         })
     }
 
     /// Parses the body as JSON of this type.
-    pub(super) fn json<T: serde::de::DeserializeOwned>(&self) -> Result<T, AcmeError> {
+    pub(super) fn json<T: DeserializeOwned>(&self) -> Result<T, AcmeError> {
         serde_json::from_slice(&self.body).map_err(|error| {
             tracing::debug!(%error, "can't parse the CA's JSON");
             AcmeError::Malformed("its JSON does not conform to RFC 8555")
         })
     }
+}
+
+/// Deserializes an optional field of a response. A null or malformed value counts as absent.
+pub(super) fn or_default<'de, D: Deserializer<'de>, T: DeserializeOwned + Default>(
+    field: D,
+) -> Result<T, D::Error> {
+    Ok(T::deserialize(Value::deserialize(field)?).unwrap_or_default())
 }

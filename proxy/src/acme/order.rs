@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::account::{Account, field, location};
 use super::dns;
 use super::error::{AcmeError, Problem};
-use super::https::Reply;
+use super::https::{Reply, or_default};
 use super::{on_blocking_thread, random_fraction};
 use crate::certs::chain::parse;
 use crate::challenges::{Challenges, Published, ResponseGuard, certificate, is_token};
@@ -46,8 +46,10 @@ pub(super) struct Order {
     status: OrderStatus,
     /// An invalid order may lack the remaining fields.
     #[serde(default)]
-    authorizations: Vec<AcmeUrl>,
+    authorizations: serde_json::Value,
+    #[serde(default, deserialize_with = "or_default")]
     finalize: Option<AcmeUrl>,
+    #[serde(default, deserialize_with = "or_default")]
     certificate: Option<AcmeUrl>,
     error: Option<Problem>,
 }
@@ -67,9 +69,10 @@ enum OrderStatus {
 struct Authorization {
     identifier: Identifier,
     status: AuthorizationStatus,
+    #[serde(default, deserialize_with = "or_default")]
     challenges: Vec<Challenge>,
     /// Whether it is for `*.` and the identifier.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_default")]
     wildcard: bool,
 }
 
@@ -94,7 +97,9 @@ struct Challenge {
     #[serde(rename = "type")]
     kind: String,
     /// Needed only for the challenge that is used. Challenges of unknown types may have no URL.
+    #[serde(default, deserialize_with = "or_default")]
     url: Option<String>,
+    #[serde(default, deserialize_with = "or_default")]
     token: Option<String>,
     error: Option<Problem>,
 }
@@ -142,15 +147,15 @@ impl OrderFlow<'_> {
     /// Completes an order's authorizations. Returns the order, which may be finalized already.
     pub(super) async fn authorize(&self, url: &AcmeUrl) -> Result<Order, AcmeError> {
         let (mut order, _) = self.fetch_order(url).await?;
-        if order.authorizations.len() > self.names.as_slice().len() {
-            return Err(AcmeError::NotOrdered(format!(
-                "{} authorizations",
-                order.authorizations.len()
-            )));
-        }
         if order.status == OrderStatus::Pending {
+            let malformed = |_| AcmeError::Malformed("an authorization has no https:// URL");
+            let urls = Option::<Vec<AcmeUrl>>::deserialize(&order.authorizations);
+            let urls = urls.map_err(malformed)?.unwrap_or_default();
+            if urls.len() > self.names.as_slice().len() {
+                return Err(AcmeError::NotOrdered(format!("{} authorizations", urls.len())));
+            }
             let mut records = Vec::new();
-            let authorized = self.authorize_all(&order.authorizations, &mut records).await;
+            let authorized = self.authorize_all(&urls, &mut records).await;
             for record in records {
                 record.remove().await;
             }

@@ -9,7 +9,7 @@ use x509_parser::extensions::ParsedExtension;
 
 use super::directory::Directory;
 use super::error::AcmeError;
-use super::https::HttpsClient;
+use super::https::{HttpsClient, or_default};
 use super::random_fraction;
 use crate::certs::chain::{self, Chain};
 use crate::config::AcmeUrl;
@@ -61,7 +61,7 @@ pub(super) struct RenewalSuggestion {
 #[serde(rename_all = "camelCase")]
 struct RenewalInfo {
     suggested_window: SuggestedWindow,
-    #[serde(default, rename = "explanationURL")]
+    #[serde(default, rename = "explanationURL", deserialize_with = "or_default")]
     explanation: Option<String>,
 }
 
@@ -78,11 +78,11 @@ impl Window {
         directory: &Directory,
         certificate: &str,
     ) -> Result<Option<RenewalSuggestion>, AcmeError> {
-        let Some(base) = &directory.renewal_info else { return Ok(None) };
+        let Some(base) = directory.renewal_info()? else { return Ok(None) };
         let url: AcmeUrl = format!("{}/{certificate}", base.to_string().trim_end_matches('/'))
             .parse()
             .map_err(|_| AcmeError::Malformed("renewalInfo"))?;
-        let reply = https.request(http::Method::GET, &url, None).await?.success()?;
+        let reply = https.get_renewal_info(&url).await?.success()?;
         let info = reply.json::<RenewalInfo>()?;
         Ok(Some(RenewalSuggestion {
             window: Self::from_info(&info)?,

@@ -515,7 +515,7 @@ impl AcmeClient {
             }
         }
         let key = self.site_key(site, current.as_ref(), progress.failures > 0).await?;
-        let replaces = account.directory().renewal_info.as_ref().and(current.as_ref());
+        let replaces = account.directory().renewal_info().ok().flatten().and(current.as_ref());
         let replaces =
             replaces.filter(|_| is_same_ca != Some(false)).and_then(renewal::certificate_id);
         let order_url = flow.begin(replaces.as_deref()).await?;

@@ -9,7 +9,9 @@ mod key_origin;
 mod keys;
 mod mock_ca;
 mod quirks;
+mod second_host;
 mod settings;
+mod shapes;
 mod warnings;
 
 use std::time::Duration;

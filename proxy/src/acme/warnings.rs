@@ -110,7 +110,27 @@ pub(super) fn config_warnings(
         Ok(directory) => warnings.extend(unmet_requirements(config, settings, directory)),
         Err(reason) => warnings.push(format!("acme.directory: {reason}")),
     }
+    if let Ok(directory) = &directory
+        && let Err(reason) = reach_renewal_info(&https, settings, directory)
+    {
+        warnings.push(format!(
+            "acme: a revocation by {} would cause no renewal, because its renewal information is \
+             unavailable: {reason}",
+            settings.directory.host()
+        ));
+    }
     (warnings, directory.ok())
+}
+
+/// Fails if the CA lists renewal information that the proxy can't request. Blocks.
+fn reach_renewal_info(
+    https: &HttpsClient,
+    settings: &AcmeSettings,
+    directory: &Directory,
+) -> Result<(), AcmeError> {
+    let url = directory.renewal_info()?.filter(|it| !it.same_origin(&settings.directory));
+    // Any status will do, since the request names no certificate.
+    url.map_or(Ok(()), |url| block_on(https.get_renewal_info(&url)).map(drop))
 }
 
 /// Returns the sites that order from the CA with these `settings`.

@@ -153,6 +153,7 @@ static SECOND_TIER: &[Requirement] = &[
         ],
     ),
     programs("jemalloc", &["libjemalloc2"], &["libjemalloc.so.2"]),
+    programs("jq", &["jq"], &["jq"]),
     programs(
         "knot",
         &["knot", "knot-dnsutils", "knot-dnssecutils"],
@@ -163,6 +164,7 @@ static SECOND_TIER: &[Requirement] = &[
         &["lexicon", "python3-dnspython"],
         &["lexicon", "/usr/lib/python3/dist-packages/dns/update.py"],
     ),
+    programs("logrotate", &["logrotate"], &["logrotate"]),
     programs(
         "mosquitto",
         &["mosquitto", "mosquitto-clients"],
@@ -268,6 +270,8 @@ static MANUAL: &[Requirement] = &[
     programs("opencryptoki", &["opencryptoki"], &["pkcsslotd"]),
     Requirement { name: "traefik", kind: Kind::Conda(&[("traefik", "3.7.1")]) },
     Requirement { name: "vault", kind: Kind::Conda(&[("vault", "2.0.1")]) },
+    // Its ACME problems have `"subproblems": null`.
+    Requirement { name: "vault-1.19", kind: Kind::Conda(&[("vault", "1.19.0")]) },
 ];
 
 const fn programs(

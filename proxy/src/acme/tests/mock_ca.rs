@@ -128,7 +128,8 @@ impl MockCa {
     pub(super) async fn start(
         answer: impl Fn(&CaRequest) -> CaResponse + Send + Sync + 'static,
     ) -> Self {
-        let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+        let names = ["localhost", "127.0.0.1"].map(str::to_owned);
+        let generated = rcgen::generate_simple_self_signed(names).unwrap();
         let files = tempfile::tempdir().unwrap();
         std::fs::write(files.path().join("ca.pem"), generated.cert.pem()).unwrap();
         let key = PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();

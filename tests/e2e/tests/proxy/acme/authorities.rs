@@ -58,13 +58,13 @@ fn caddy(home: &Path, resolver: &str) -> OtherCa {
     }
 }
 
-fn vault(home: &Path, resolver: &str) -> OtherCa {
+fn vault(environment: &str, home: &Path, resolver: &str) -> OtherCa {
     let listener = json!({
         "address": "127.0.0.1:9001", "tls_cert_file": "acme.pem", "tls_key_file": "acme.key",
     });
     fs::write(home.join("vault.json"), json!({ "listener": { "tcp": listener } }).to_string())
         .unwrap();
-    let mut command = Command::new(tool::from_environment("vault", "vault"));
+    let mut command = Command::new(tool::from_environment(environment, "vault"));
     command.args(["server", "-dev", "-dev-root-token-id=root", "-config=vault.json"]);
     let program = serve(&mut command, home, 8200);
     let post = |path: &str, body: serde_json::Value| {
@@ -135,6 +135,9 @@ fn order_renew_and_revoke(others: &[fn(&Path, &str) -> OtherCa], route: Route) {
         acme += "http-proxy = 'http://127.0.0.1:3128'\n";
         tinyproxy
     });
+    // With an existing key, the proxy first asks the other CAs for an account that they lack.
+    proxy.configure(&stack, "respond:200", &acme);
+    proxy.command(&["acme", "account"]).success();
     let mut sites = vec![(HOST, pebble.root())];
     for OtherCa { host, directory, root, .. } in &others {
         acme += &format!(
@@ -185,6 +188,13 @@ fn two_cas_are_reached_through_an_http_proxy() {
             caddy, vault, tinyproxy"]
 fn one_proxy_orders_renews_and_revokes_at_three_cas() {
     for route in [Route::Direct, Route::HttpProxy] {
-        order_renew_and_revoke(&[caddy, vault], route);
+        order_renew_and_revoke(&[caddy, |home, dns| vault("vault", home, dns)], route);
     }
+}
+
+#[test]
+#[ignore = "manual: Vault is a large download; needs privileged, iproute2, nftables, pebble, \
+            vault-1.19"]
+fn an_older_vault_works_as_a_second_ca() {
+    order_renew_and_revoke(&[|home, dns| vault("vault-1.19", home, dns)], Route::Direct);
 }
