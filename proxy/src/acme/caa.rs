@@ -72,6 +72,27 @@ impl Reading {
         one == other || (self == Self::Lenient && one.eq_ignore_ascii_case(other))
     }
 
+    fn trim(self, text: &str) -> &str {
+        if self == Self::Strict { text.trim_matches([' ', '\t']) } else { text.trim() }
+    }
+
+    fn is_parameter(self, tag: &str, value: &str) -> bool {
+        match self {
+            Self::Lenient => !value.contains([' ', '\t']),
+            // RFC 8659 also allows hyphens in a tag.
+            Self::Strict => {
+                tag.bytes().all(|it| it.is_ascii_alphanumeric())
+                    && value.bytes().all(|it| it.is_ascii_graphic())
+            }
+        }
+    }
+
+    fn is_method(self, label: &str) -> bool {
+        self == Self::Lenient
+            || (!label.is_empty()
+                && label.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-'))
+    }
+
     /// Whether the record is critical and unknown, which forbids all orders.
     fn is_blocked_by(self, record: &CaaRecord) -> bool {
         let critical = if self == Self::Strict { 0x81 } else { 0x80 };
@@ -198,15 +219,16 @@ struct Grant<'a>(&'a str, Reading);
 
 impl Grant<'_> {
     fn issuer(&self) -> &str {
-        self.0.split(';').next().unwrap_or_default().trim()
+        self.1.trim(self.0.split(';').next().unwrap_or_default())
     }
 
     fn parameters(&self) -> impl Iterator<Item = Option<(&str, &str)>> {
-        let list = self.0.split_once(';').map(|(_, list)| list.trim());
+        let list = self.0.split_once(';').map(|(_, list)| self.1.trim(list));
         let parameters = list.filter(|list| !list.is_empty()).into_iter();
         parameters.flat_map(|list| list.split(';')).map(|parameter| {
             let (tag, value) = parameter.split_once('=')?;
-            Some((tag.trim(), value.trim())).filter(|(_, value)| !value.contains([' ', '\t']))
+            Some((self.1.trim(tag), self.1.trim(value)))
+                .filter(|(tag, value)| self.1.is_parameter(tag, value))
         })
     }
 
@@ -230,6 +252,8 @@ impl Grant<'_> {
 
     fn allows_method(&self, challenge: ChallengeKind) -> bool {
         let lists = self.values("validationmethods");
-        lists.iter().all(|list| list.split(',').any(|method| method == challenge.name()))
+        lists.iter().all(|list| {
+            list.split(',').take_while(|it| self.1.is_method(it)).any(|it| it == challenge.name())
+        })
     }
 }

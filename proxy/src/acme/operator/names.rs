@@ -2,21 +2,33 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::mem::discriminant;
-use std::path::Path;
 use std::sync::Arc;
 
 use hsm_certs::{DnsName, name_covers};
+use rustls::pki_types::CertificateDer;
+use x509_parser::oid_registry::{
+    OID_CT_LIST_SCT, OID_PKIX_AUTHORITY_INFO_ACCESS, OID_X509_EXT_CERTIFICATE_POLICIES,
+};
 
 use crate::acme::caa::CaaAccount;
 use crate::acme::cluster::ClusterHosts;
 use crate::acme::error::AcmeError;
 use crate::acme::renew_now::ordering_site;
 use crate::acme::warnings::stored_sites;
-use crate::certs::chain::Chain;
+use crate::certs::chain::{Chain, parse};
 use crate::certs::directory::host_from_file_name;
 use crate::certs::files::pem_files;
 use crate::config::{AcmeSettings, AcmeUrl, Config, HostPattern};
 use crate::signing::keys::KeySource;
+
+/// Maximum number of a directory's files that are read. The others count as foreign.
+const MAX_FILES: usize = 2000;
+
+/// A name with any record exists, so wildcards no longer match it (RFC 4592, section 2.2).
+const WILDCARD_WARNING: [&str; 2] = [
+    "; If a name resolves through a DNS wildcard, a CAA record takes it out of the DNS, with its",
+    "; whole branch below the wildcard's domain. First give those names their own address records.",
+];
 
 /// The origin of a name's certificate.
 #[derive(Clone)]
@@ -26,8 +38,25 @@ pub(super) enum Source {
     Wildcard(Arc<AcmeSettings>),
     /// A file, a directory, the cluster's store, or the server of a passthrough.
     Foreign,
+    /// The same, if the certificate is known to be from a private CA, which needs no record.
+    Private,
     /// The name is served without TLS, or only matches the cluster's sites.
     Plain,
+}
+
+impl Source {
+    /// Classifies a certificate that the proxy does not order; `None` if it is unavailable.
+    fn from_leaf(leaf: Option<&CertificateDer<'_>>) -> Self {
+        // The CA/Browser Forum requires the first two of public CAs. `hsm cert` writes none.
+        let public =
+            [OID_X509_EXT_CERTIFICATE_POLICIES, OID_PKIX_AUTHORITY_INFO_ACCESS, OID_CT_LIST_SCT];
+        match leaf.map(parse) {
+            Some(Ok(leaf)) if !leaf.extensions().iter().any(|it| public.contains(&it.oid)) => {
+                Self::Private
+            }
+            _ => Self::Foreign,
+        }
+    }
 }
 
 /// Returns the DNS names of all sites, streams and passthroughs. A name occurs twice if it has
@@ -40,8 +69,29 @@ pub(super) fn all(
     let mut add =
         |name: &str, source: &Source| names.extend(name.parse().map(|it| (it, source.clone())));
     for site in &config.sites {
+        let mut sources = Vec::new();
+        // The renewal of a certificate needs all its names. `check` reports unusable files.
+        for chain in site.cert.files().iter().map(|path| Chain::load(path).ok()) {
+            let source = Source::from_leaf(chain.as_ref().map(Chain::leaf));
+            chain.iter().flat_map(Chain::names).for_each(|name| add(name, &source));
+            sources.push(source);
+        }
+        let files = site.cert.directory().and_then(|it| pem_files(it).ok()).unwrap_or_default();
+        for (index, path) in files.iter().enumerate() {
+            if let Some(host) = path.file_name().and_then(|it| host_from_file_name(it.to_str()?)) {
+                let path = Some(path).filter(|it| index < MAX_FILES && it.is_file());
+                let chain = path.and_then(|it| Chain::load(it).ok());
+                let source = Source::from_leaf(chain.as_ref().map(Chain::leaf));
+                add(host.as_str(), &source);
+                sources.push(source);
+            }
+        }
+        let is_private =
+            !sources.is_empty() && sources.iter().all(|it| matches!(it, Source::Private));
         let source = if site.cert.is_acme() {
             Source::Ordered(Arc::new(site.acme.apply(&config.acme)))
+        } else if is_private {
+            Source::Private
         } else if site.has_tls() && !site.cert.is_ordered_in_cluster() {
             Source::Foreign
         } else {
@@ -56,13 +106,6 @@ pub(super) fn all(
                 _ => add(name, &source),
             }
         }
-        // The renewal of a certificate needs all its names. `check` reports unusable files.
-        for chain in site.cert.files().iter().filter_map(|path| Chain::load(path).ok()) {
-            chain.names().iter().for_each(|name| add(name, &Source::Foreign));
-        }
-        let files = site.cert.directory().and_then(|it| pem_files(it).ok()).unwrap_or_default();
-        let host = |path: &Path| host_from_file_name(path.file_name()?.to_str()?);
-        files.iter().filter_map(|it| host(it)).for_each(|it| add(it.as_str(), &Source::Foreign));
     }
     for host in config.passthroughs.iter().flat_map(|it| &it.host) {
         add(host.certified_name(), &Source::Foreign);
@@ -74,7 +117,9 @@ pub(super) fn all(
             let Some(overrides) = stored.find(site.name.as_str()) else { continue };
             let source = match site.renewal {
                 Some(_) => Source::Ordered(Arc::new(overrides.apply(&config.acme))),
-                None => Source::Foreign,
+                None => {
+                    Source::from_leaf(site.chain.first().map(|it| it.as_slice().into()).as_ref())
+                }
             };
             add(site.name.as_str(), &source);
         }
@@ -95,7 +140,8 @@ struct Needs {
     has_unknown: bool,
 }
 
-/// Returns a heading and lines of a zone file, which exclude the CA of none of the `names`.
+/// Returns a heading and lines of a zone file, whose records allow only the `accounts`. A name that
+/// needs another CA gets a comment, because any record would end the search for its parent's.
 pub(super) fn records(
     names: &[(DnsName, Source)],
     accounts: &[(&AcmeUrl, CaaAccount)],
@@ -112,32 +158,38 @@ pub(super) fn records(
                 }
             }
             Source::Foreign => needs.has_unknown = true,
-            Source::Plain => {}
+            Source::Private | Source::Plain => {}
         }
     }
     if domains.values().all(|needs| needs.accounts.is_empty()) {
         domains.entry("DOMAIN").or_default().accounts.insert(0);
     }
-    let mut lines =
-        vec!["To forbid all other accounts and CAs, also for subdomains, publish:".to_owned()];
+    let mut lines = Vec::new();
+    let mut has_subdomain = false;
     for (domain, needs) in &domains {
-        let mut parents = HostPattern::parent_domains(domain).filter_map(|it| domains.get(it));
-        let inherited = parents.find(|it| **it != Needs::default()).filter(|it| !it.has_unknown);
+        let parents = || HostPattern::parent_domains(domain).filter_map(|it| domains.get(it));
+        let inherited = parents().find(|it| **it != Needs::default()).filter(|it| !it.has_unknown);
         let records = needs.accounts.iter().map(|&index| accounts[index].1.record(domain));
+        let previous_len = lines.len();
         if needs.has_unknown {
-            lines.push(format!(
-                "; {domain} stays open until you add an issue record for its other CA"
-            ));
+            lines.push(if parents().any(|it| !it.has_unknown && !it.accounts.is_empty()) {
+                format!(
+                    "; {domain} has another CA: first add an issue record for it, or renewals fail"
+                )
+            } else {
+                format!("; {domain} stays open until you add an issue record for its other CA")
+            });
             lines.extend(records.map(|record| format!("; together with: {record}")));
-            // Any record ends the search for a parent's.
-            lines.extend(
-                inherited.map(|_| format!("{domain}. CAA 0 iodef \"mailto:hostmaster@{domain}\"")),
-            );
         } else if needs.accounts.is_empty() && inherited.is_none() {
             lines.push(format!("; if {domain} needs no public CA: {domain}. CAA 0 issue \";\""));
         } else if inherited != Some(needs) {
             lines.extend(records);
         }
+        has_subdomain |= lines.len() > previous_len && domain.matches('.').count() > 1;
     }
-    lines
+    let mut heading = vec!["To forbid all other accounts and CAs, also for subdomains, publish:"];
+    if has_subdomain {
+        heading.extend(WILDCARD_WARNING);
+    }
+    heading.into_iter().map(str::to_owned).chain(lines).collect()
 }

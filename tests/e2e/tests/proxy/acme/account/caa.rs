@@ -1,9 +1,10 @@
 //! `hsm-proxy check` looks up CAA records at Knot. Pebble does not enforce them.
 
 use std::fs::{self, File};
+use std::path::PathBuf;
 use std::process::Command;
 
-use hsm_e2e::{Program, address, tool, wait};
+use hsm_e2e::{Program, address, run, tool, wait};
 
 use super::{Fixture, HOST, TIMEOUT};
 
@@ -23,6 +24,10 @@ spelled CAA 0 ISSUE " alias.test ;OURS ; validationmethods=dns-01,http-01"
 capital CAA 0 issue "Ca.Test; OURS"
 parameter CAA 0 issue "ca.test; CAPITALIZED"
 methods CAA 0 issue "ca.test; OURS; validationmethods=http-01; validationmethods=http-01"
+hyphen CAA 0 issue "ca.test; OURS; validation-methods=http-01"
+accent CAA 0 issue "ca.test; OURS; note=\195\169"
+newline CAA 0 issue "ca.test; OURS\010"
+comma CAA 0 issue "ca.test; OURS; validationmethods=dns-01,,http-01"
 flag CAA 0 issue "ca.test; OURS"
 flag CAA 1 future "x"
 bought CAA 0 issue "other.test; accounturi=https://other.test/1"
@@ -56,6 +61,10 @@ wild.test: restricted
 www.method.test: allows only named accounts
 capital.test: some CAs refuse this account
 methods.test: some CAs refuse this account
+hyphen.test: some CAs refuse this account
+accent.test: some CAs refuse this account
+newline.test: some CAs refuse this account
+comma.test: some CAs refuse this account
 flag.test: some CAs refuse this account
 parameter.test: open to other accounts
 none.test: open to other accounts: there is no issue record;
@@ -78,11 +87,58 @@ critical.test: excludes this account: the critical tag future"#;
 
 /// The same for the names of a passthrough.
 const FOREIGN: [&str; 4] = [
-    "shop.by-itself.example: open to other accounts: there is no issue record at shop",
+    "shop.by-itself.example: locks out the CA of its certificate",
     "shop.none.test: open to other accounts",
     "shop.wild.test: locks out the CA of its certificate",
     "bought.test: allows only named accounts",
 ];
+
+/// The same for the names of [`unordered_sites`], which inherit the printed record.
+const UNORDERED: [&str; 4] = [
+    "file.by-itself.example: allows only named accounts at by-itself.example",
+    "folder.by-itself.example: allows only named accounts at by-itself.example",
+    "store.by-itself.example: allows only named accounts at by-itself.example",
+    "public.by-itself.example: locks out the CA of its certificate",
+];
+
+/// Returns three sites under a CA in the engines, and one with the policy of a public CA.
+fn unordered_sites(fixture: &Fixture) -> String {
+    for key in ["own-ca", "leaf --usage tls-server"] {
+        fixture.hsm(&format!("key generate-asymmetric-pair ec --curve p256 --label {key}"));
+    }
+    fixture.hsm("cert ca-init --key own-ca --cn Own --out own-ca.pem");
+    fs::create_dir(fixture.path("folder")).unwrap();
+    let in_folder = format!("folder/folder.{HOST}.pem");
+    for (name, file) in [("file", "file.pem"), ("folder", &in_folder), ("store", "store.pem")] {
+        fixture.hsm(&format!(
+            "cert issue --key leaf --issuer own-ca.pem --issuer-key own-ca --out {file} \
+             --dns {name}.{HOST}"
+        ));
+    }
+    fixture.hsm("site add --cert store.pem");
+    fixture.hsm("key public leaf --out leaf.pem");
+    let extensions =
+        format!("subjectAltName=DNS:public.{HOST}\ncertificatePolicies=2.23.140.1.2.1");
+    fs::write(fixture.path("extensions"), extensions).unwrap();
+    let issue = "x509 -new -subj /CN=public -force_pubkey leaf.pem -CA acme.pem -CAkey acme.key \
+                 -extfile extensions -out public.pem";
+    run(Command::new(tool::require("openssl"))
+        .current_dir(fixture.path(""))
+        .args(issue.split(' ')))
+    .success();
+    let site = |(name, cert): (&str, PathBuf)| {
+        let cert = cert.display();
+        format!("[[site]]\nhost = '{name}.{HOST}'\ncert = '{cert}'\nto = 'respond:200'\n")
+    };
+    [
+        ("file", fixture.path("file.pem")),
+        ("folder", fixture.path("folder/")),
+        ("store", "cluster".into()),
+        ("public", fixture.path("public.pem")),
+    ]
+    .map(site)
+    .concat()
+}
 
 #[test]
 #[ignore = "needs pebble, knot"]
@@ -93,6 +149,7 @@ fn check_reports_whom_the_caa_records_allow() {
     fixture.authority.set_resolver(dns);
     let foreign = FOREIGN.map(|line| line.split_once(':').unwrap().0);
     let foreign = format!("[[passthrough]]\nhost = {foreign:?}\nto = 'tcp://{dns}'\n");
+    let foreign = foreign + &unordered_sites(&fixture);
     fixture.configure("account", &foreign);
     let check = || fixture.proxy.command(&["check"]);
     assert!(check().success().contains("there is no ACME account yet"));
@@ -100,6 +157,15 @@ fn check_reports_whom_the_caa_records_allow() {
     assert!(check().success().contains(&format!("note    CAA: {HOST}: the lookup failed")));
 
     let printed = fixture.proxy.command(&["acme", "account"]).success();
+    println!("{printed}");
+    let lines = printed.split_once("publish:\n").unwrap().1.lines();
+    let records: Vec<_> = lines.filter(|line| !line.starts_with(';')).collect();
+    assert_eq!(records, [format!("{HOST}. CAA 0 issue \"ca.test; accounturi={account}\"")]);
+    for name in ["shop", "public"] {
+        assert!(printed.contains(&format!("; {name}.{HOST} has another CA")));
+    }
+    assert_eq!(printed.matches("has another CA").count(), 2);
+    assert!(printed.contains("their own address records"));
     let mut zone = ZONE.to_owned();
     // The response exceeds a datagram.
     zone.extend((0..40).map(|index| format!("many CAA 0 issue \"ca{index}.test\"\n")));
@@ -146,12 +212,14 @@ fn check_reports_whom_the_caa_records_allow() {
         for line in lines()
             .chain(["www.by-itself.example: restricted", "stored.wild.test: restricted"])
             .chain(FOREIGN)
+            .chain(UNORDERED)
         {
             assert!(report.stdout.contains(&format!(": {line}")), "{line}");
         }
     }
 
     fixture.configure("account", "dns-program = '/bin/true'\ndns-check = false");
+    assert!(!fixture.proxy.command(&["acme", "account"]).success().contains("DNS wildcard"));
     let report = check().success();
     assert!(report.contains("but the proxy has the credentials"), "{report}");
     assert!(!report.contains("restricted to"), "{report}");
