@@ -28,6 +28,19 @@ jobs:
           pinned=$(sed -nE 's/^([a-z0-9_-]+) = .*"=[0-9].*/\1/p' Cargo.toml | paste -sd'|')
           ! grep -E "Unchanged ($pinned) v" updates
 
+  etcd:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    steps:
+      - uses: actions/checkout@v5
+      - name: Fail if the chart's etcd has a newer patch release
+        run: |
+          used=$(sed -n 's|.*image: .*/etcd:||p' deploy/chart/values.yaml)
+          git ls-remote --refs https://github.com/etcd-io/etcd "refs/tags/${used%.*}.*" >tags
+          newest=$(grep -oE 'v[0-9.]+$' tags | sort -V | tail -n 1)
+          echo "deploy/chart/values.yaml has $used, and the newest is $newest"
+          test "$used" = "$newest"
+
   fips:
     runs-on: ubuntu-24.04
     container: rust:1.95-bookworm
