@@ -10,7 +10,7 @@ use keycore_service::expiry::Expiry;
 use rustls::pki_types::UnixTime;
 use rustls::{CertificateError, OtherError};
 use webpki::VerifiedPath;
-use x509_parser::extensions::ParsedExtension;
+use x509_parser::extensions::{KeyIdentifier, ParsedExtension};
 use x509_parser::prelude::X509Certificate;
 
 use super::crl::{Crl, is_signed_by};
@@ -24,9 +24,11 @@ pub(super) const MAX_LIST_ERRORS: usize = 16;
 #[derive(Default)]
 pub(super) struct Revocations {
     lists: Vec<Arc<Crl>>,
+    /// The lists that no CA in `client-ca` has signed.
+    unattributed: Vec<Arc<Crl>>,
     /// The expiries of the lists in use.
     pub(super) dependencies: Vec<Dependency>,
-    /// A warning for each CA in `client-ca` that has no usable list.
+    /// A warning for each CA in `client-ca` whose list is missing or unusable.
     pub(super) warnings: Vec<Problem>,
 }
 
@@ -61,12 +63,24 @@ impl Revocations {
         let mut new = Self { lists, ..Self::default() };
         let cas: Vec<_> = anchors.iter().filter(|it| it.is_ca() || is_issued_by(it, it)).collect();
         let intermediates: Vec<_> = cas.iter().filter(|it| !is_issued_by(it, it)).collect();
+        new.unattributed.clone_from(&new.lists);
+        new.unattributed.retain(|list| {
+            let mut named = cas.iter().filter(|ca| ca.subject().as_raw() == list.issuer);
+            !named.any(|ca| list.is_signed_by(ca.public_key().raw))
+        });
         for ca in &cas {
-            match new.select(ca.subject().as_raw(), ca.public_key().raw, || describe(ca)) {
+            let key = ca.public_key().raw;
+            match new.select(ca.subject().as_raw(), key, || describe(ca)) {
                 Ok(lists) => {
+                    let unverified = new.unverified_successors(&lists, key, subject_key_id(ca));
+                    let warning = unverified.first().map(|list| {
+                        let error = ListError::BadSignature(list.expiry.clone());
+                        Problem::NoRevocationList(error.to_string().into())
+                    });
                     let required = |expiry| Dependency { expiry, is_required: true };
                     let expiries = expiries(&lists);
                     new.dependencies.extend(expiries.into_iter().map(required));
+                    new.warnings.extend(warning);
                 }
                 // Paths end at an intermediate in `client-ca`, and pinned clients need no list.
                 Err(_) if !ca.is_ca() || intermediates.iter().any(|it| is_issued_by(it, ca)) => {}
@@ -132,6 +146,13 @@ impl Revocations {
             if lists.iter().any(|list| list.serials.contains(certificate.raw_serial())) {
                 return Err(CertificateError::Revoked.into());
             }
+            let unverified = self.unverified_successors(&lists, key, authority_key_id(certificate));
+            if let Some(list) =
+                unverified.iter().find(|it| it.serials.contains(certificate.raw_serial()))
+            {
+                result = Err(ListError::BadSignature(list.expiry.clone()));
+                continue;
+            }
             let may_sign = issuer.is_none_or(|issuer| {
                 issuer.key_usage().is_ok_and(|usage| usage.is_none_or(|it| it.value.crl_sign()))
             });
@@ -174,6 +195,25 @@ impl Revocations {
             None if others.is_empty() => Err(ListError::Missing(describe())),
             None => Err(ListError::OtherKey(describe())),
         }
+    }
+
+    /// Returns the lists that may replace a CA's `selected` ones, although its key does not verify
+    /// them. Without a key identifier, which OpenSSL omits by default, a damaged list looks like
+    /// that of another CA with the same name. So only the clients that it names are refused.
+    fn unverified_successors(
+        &self,
+        selected: &[&Crl],
+        key: &[u8],
+        key_id: Option<&KeyIdentifier<'_>>,
+    ) -> Vec<&Crl> {
+        let key_id = key_id.map(|id| id.0).or_else(|| selected.first()?.key_id.as_deref());
+        let may_succeed = |list: &&Crl| {
+            selected.iter().any(|it| it.issuer == list.issuer)
+                && list.key_id.as_deref().zip(key_id).is_none_or(|(stated, own)| stated == own)
+                && !selected.iter().any(|it| it.supersedes(list))
+                && !list.is_signed_by(key)
+        };
+        self.unattributed.iter().map(Arc::as_ref).filter(may_succeed).collect()
     }
 }
 
@@ -231,19 +271,25 @@ fn expiries(lists: &[&Crl]) -> Vec<Expiry> {
 }
 
 fn describe(ca: &X509Certificate<'_>) -> String {
-    let id = ca.extensions().iter().find_map(|it| match it.parsed_extension() {
-        ParsedExtension::SubjectKeyIdentifier(id) => Some(format!(" (key identifier {id:x})")),
-        _ => None,
-    });
+    let id = subject_key_id(ca).map(|id| format!(" (key identifier {id:x})"));
     format!("{:?}{}", ca.subject().to_string(), id.unwrap_or_default())
 }
 
 fn describe_issuer(certificate: &X509Certificate<'_>) -> String {
-    let id = certificate.extensions().iter().find_map(|it| match it.parsed_extension() {
-        ParsedExtension::AuthorityKeyIdentifier(id) => {
-            Some(format!(" (key identifier {:x})", id.key_identifier.as_ref()?))
-        }
-        _ => None,
-    });
+    let id = authority_key_id(certificate).map(|id| format!(" (key identifier {id:x})"));
     format!("{:?}{}", certificate.issuer().to_string(), id.unwrap_or_default())
+}
+
+fn subject_key_id<'a>(ca: &'a X509Certificate<'_>) -> Option<&'a KeyIdentifier<'a>> {
+    ca.extensions().iter().find_map(|it| match it.parsed_extension() {
+        ParsedExtension::SubjectKeyIdentifier(id) => Some(id),
+        _ => None,
+    })
+}
+
+fn authority_key_id<'a>(certificate: &'a X509Certificate<'_>) -> Option<&'a KeyIdentifier<'a>> {
+    certificate.extensions().iter().find_map(|it| match it.parsed_extension() {
+        ParsedExtension::AuthorityKeyIdentifier(id) => id.key_identifier.as_ref(),
+        _ => None,
+    })
 }

@@ -5,13 +5,14 @@ use std::fs;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer,
     CrlDistributionPoint, CrlIssuingDistributionPoint, CrlScope, DnType, IsCa, Issuer, KeyIdMethod,
-    KeyPair, KeyUsagePurpose, RevokedCertParams,
+    KeyPair, KeyUsagePurpose, PKCS_ED25519, RevokedCertParams, SigningKey,
 };
 use rustls::RootCertStore;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use time::{Duration, OffsetDateTime};
+use x509_parser::parse_x509_crl;
 
 use super::{ClientAuth, ClientCertificates, FileLoader, pem};
 
@@ -61,6 +62,18 @@ fn edition(age: i64, number: u64, serials: &[u64]) -> CertificateRevocationListP
 
 fn sign(ca: &Ca, list: &CertificateRevocationListParams) -> Vec<u8> {
     list.signed_by(ca).unwrap().der().to_vec()
+}
+
+/// Signs a list without an authority key identifier. The CA's key must be Ed25519.
+fn sign_without_key_id(ca: &Ca, list: &CertificateRevocationListParams) -> Vec<u8> {
+    let mut der = sign(ca, list);
+    // rcgen always adds that extension, so it gets an unassigned OID.
+    let oid = der.windows(5).position(|it| it == [6, 3, 0x55, 29, 35]).unwrap();
+    der[oid + 4] = 127;
+    let signature = ca.key().sign(parse_x509_crl(&der).unwrap().1.tbs_cert_list.as_ref()).unwrap();
+    der.truncate(der.len() - signature.len());
+    der.extend(signature);
+    der
 }
 
 fn list(ca: &Ca, serials: &[u64]) -> Vec<u8> {
@@ -171,6 +184,35 @@ fn crls_that_may_be_the_newest_are_never_ignored() {
     let clients = load(&[&root], &[list(&root, &[]), damaged]);
     assert_findings(&clients, &["invalid or unsupported signature"]);
     assert!(!clients.accepts(&client(7, &root)));
+}
+
+#[test]
+fn crls_without_a_key_identifier_do_not_fall_back_after_damage() {
+    let root = root();
+    let [ca, namesake] = [2, 3].map(|serial| {
+        let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
+        Ca::signed_by(params("issuing", serial), key, &root).unwrap()
+    });
+    let accepted =
+        |clients: &ClientCertificates| [7, 8].map(|it| clients.accepts(&client(it, &ca)));
+    let signers = [sign, sign_without_key_id];
+    for (older, newer) in [(0, 1), (1, 0), (1, 1)] {
+        let older = signers[older](&ca, &edition(2, 4, &[]));
+        let [mut damaged, other] =
+            [&ca, &namesake].map(|it| signers[newer](it, &edition(1, 5, &[7])));
+        *damaged.last_mut().unwrap() ^= 1;
+        let mut lists = vec![list(&root, &[]), older.clone(), damaged];
+        assert_findings(&load(&[&ca], &lists), &["invalid or unsupported signature"]);
+        for anchor in [&root, &ca] {
+            assert_eq!(accepted(&load(&[anchor], &lists)), [false, true]);
+        }
+        // A list is harmless once it has a successor, or if another CA has signed it.
+        lists.push(sign(&ca, &edition(0, 6, &[])));
+        for clients in [load(&[&ca], &lists), load(&[&ca, &namesake], &[older, other])] {
+            assert_eq!(accepted(&clients), [true, true]);
+            assert_findings(&clients, &[]);
+        }
+    }
 }
 
 #[test]
