@@ -419,6 +419,15 @@ fn verify_reports_a_segment_whose_header_points_backwards() {
 }
 
 #[test]
+fn verify_reports_a_forged_segment_behind_a_renamed_one() {
+    let mut logs = Logs::new();
+    let genuine = logs.files[&segment(0, 27)].clone();
+    logs.rewrite(0, 28, 1);
+    logs.files.insert(segment(0, 26), genuine);
+    assert_eq!(ranges(&logs.verify(), 0), [(37, Some(37)), (27, None)]);
+}
+
+#[test]
 fn verify_reports_damage_directly_after_a_rewritten_segment() {
     let mut logs = Logs::new();
     logs.rewrite(0, 17, 1);

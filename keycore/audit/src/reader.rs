@@ -314,9 +314,9 @@ impl<'a> Reader<'a> {
         let mut window = Window::new(file::open_regular(path).map_err(io_error)?);
         window.fill().map_err(io_error)?;
         let header = self.check_header(window.rest(), current.is_none(), is_last && may_grow);
-        // Such a segment would be its own successor.
+        // A misnamed segment would be its own successor, or hide another one from verification.
         let header = header.and_then(|header| match header {
-            Some(header) if header.first < *named => Err((16, Violation::Header)),
+            Some(header) if header.first != *named => Err((16, Violation::Header)),
             _ => Ok(header),
         });
         let header = header.map_err(|(offset, violation)| VerifyError::Broken {
