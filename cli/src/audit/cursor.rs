@@ -49,9 +49,10 @@ pub(super) fn resume(
     let mut printer = Printer::new(format).map_err(stdout_error)?;
     loop {
         let mut steps = 0;
+        let mut polled = Ok(());
         while steps < MAX_BATCH
             && until != Until::Count(printer.records)
-            && let Some(step) = follower.poll()?
+            && let Ok(Some(step)) = follower.poll().map_err(|error| polled = Err(error))
         {
             printer.print(&step, filter).map_err(stdout_error)?;
             steps += 1;
@@ -62,6 +63,8 @@ pub(super) fn resume(
             saved.clone_from(follower.cursor());
             save(path, &saved)?;
         }
+        // Failing before the cursor is saved would repeat this batch at every restart.
+        polled?;
         let is_at_end = steps < MAX_BATCH;
         let pause = if is_at_end { POLL_INTERVAL } else { Duration::from_millis(1) };
         if interrupt.as_ref().map_or(is_at_end, |interrupt| interrupt.wait(pause)) {

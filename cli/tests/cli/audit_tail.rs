@@ -111,3 +111,13 @@ fn a_cursor_file_reports_gaps_and_replaces_no_other_file() {
     }
     assert_eq!(fs::read_to_string(dir.join("notes")).unwrap(), "text");
 }
+
+#[test]
+fn a_cursor_file_advances_up_to_an_unreadable_segment() {
+    let directory = tempfile::tempdir().unwrap();
+    let dir = directory.path();
+    append(dir, 2);
+    fs::create_dir(dir.join(format!("engine-0/{:020}.log", 3))).unwrap();
+    assert_eq!(printed(dir, "cursor", "/sequence"), (66, json!([1, 2])));
+    assert_eq!(printed(dir, "cursor", "/sequence"), (66, json!([])));
+}
