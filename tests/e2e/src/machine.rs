@@ -10,17 +10,20 @@ use crate::page::{self, Step};
 use crate::{CommandOutput, Program, binary, run};
 use crate::{tool, wait};
 
-/// Targets that the service units refer to. They are empty here.
-const TARGETS: [&str; 9] = [
-    "machine",
-    "multi-user",
-    "network-online",
-    "sysinit",
-    "basic",
-    "sockets",
-    "timers",
-    "paths",
-    "shutdown",
+mod reboot;
+
+/// Targets that the service units refer to, with those that each one starts first. They contain
+/// only the units that a test enables.
+const TARGETS: [(&str, &str); 9] = [
+    ("machine", "multi-user.target"),
+    ("multi-user", "basic.target"),
+    ("basic", "sysinit.target sockets.target timers.target paths.target"),
+    ("network-online", ""),
+    ("sysinit", ""),
+    ("sockets", ""),
+    ("timers", ""),
+    ("paths", ""),
+    ("shutdown", ""),
 ];
 
 /// The answer to every password prompt.
@@ -51,6 +54,27 @@ impl Machine {
     ///
     /// If it does not start.
     pub fn boot() -> Self {
+        Self::boot_through(r#"exec "$@""#)
+    }
+
+    /// Boots another machine with this one's network interfaces, so that it reaches the same
+    /// servers and can take over this one's ports.
+    ///
+    /// # Panics
+    ///
+    /// If it does not start.
+    #[must_use]
+    pub fn boot_successor(&self) -> Self {
+        // The new machine's /proc covers the test's, in which this machine has its pid.
+        Self::boot_through(&format!(
+            r#"umount /proc && exec 9</proc/{}/ns/net && mount -t proc proc /proc &&
+               exec nsenter --net=/proc/self/fd/9 "$@""#,
+            self.namespaces.init_pid()
+        ))
+    }
+
+    /// `script` runs first in the new namespaces, and must execute its arguments.
+    fn boot_through(script: &str) -> Self {
         tool::require("systemd-analyze");
         tool::require_privileged();
         let directory = MachineDirectory(tempfile::tempdir().expect("a temporary directory"));
@@ -63,8 +87,8 @@ impl Machine {
                    StandardError=append:/run/services.log\n";
         std::fs::write(local_units.join("service.d/log.conf"), log).expect("a copy");
         std::fs::create_dir(path.join("units")).expect("a writable directory");
-        for target in TARGETS {
-            let unit = "[Unit]\nDefaultDependencies=no\n";
+        for (target, first) in TARGETS {
+            let unit = format!("[Unit]\nDefaultDependencies=no\nWants={first}\nAfter={first}\n");
             std::fs::write(path.join(format!("units/{target}.target")), unit)
                 .expect("a writable directory");
         }
@@ -81,7 +105,8 @@ impl Machine {
         let boot = concat!(env!("CARGO_MANIFEST_DIR"), "/src/machine/boot.sh");
         let flags = ["--uts", "--ipc", "--net", "--cgroup"];
         let folder = &path.display().to_string();
-        let namespaces = Namespaces::start(&flags, &["sh", CGROUPS, folder, "sh", boot, folder]);
+        let command = ["sh", "-c", script, "sh", "sh", CGROUPS, folder, "sh", boot, folder];
+        let namespaces = Namespaces::start(&flags, &command);
         let machine = Self { namespaces, directory };
         wait::until("the machine boots", Duration::from_secs(60), || {
             let state = machine.run("systemctl is-active machine.target");

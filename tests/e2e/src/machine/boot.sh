@@ -8,6 +8,9 @@ mount --make-rprivate /
 mount --bind "$folder/etc" /etc
 mount --bind "$folder/programs" /usr/local/bin
 mount --bind "$folder/libraries" /usr/local/lib
+echo "$folder" >/etc/machine-folder
+install "${0%/*}/init.sh" "$folder/init"
+mount --bind "$folder/init" /lib/systemd/systemd-shutdown
 for own in /run /var/lib /var/log /root /media; do
     mount -t tmpfs tmpfs "$own"
 done
@@ -23,6 +26,4 @@ fi
 ip link set lo up
 # systemd passes credentials through mounts that must propagate out of a private namespace.
 mount --make-rshared /
-exec env -i PATH="$PATH" container=test SYSTEMD_LOG_TARGET=console \
-    SYSTEMD_UNIT_PATH="/etc/systemd/system:/run/systemd/system:$folder/units" \
-    /lib/systemd/systemd --system --unit=machine.target --show-status=no --log-level=warning
+exec /lib/systemd/systemd-shutdown

@@ -20,9 +20,9 @@ const WEB: &str = "runuser -u hsm-proxy -- hsm --user web --peer";
 const SOFTHSM: &str = "'pkcs11:token=prod?module-path=/usr/lib/softhsm/libsofthsm2.so'";
 const SOFTHSM_CONF: &str = "SOFTHSM2_CONF=/etc/hsm-softhsm.conf";
 const PIN: &str = "271828";
-const RAW_TPM: &str = "swtpm:path=/run/tpm/socket";
+const RAW_TPM: &str = "swtpm:path=/media/tpm/socket";
 const TPM: &str = "tabrmd:bus_type=session";
-const TPM_BUS: &str = "DBUS_SESSION_BUS_ADDRESS=unix:path=/run/tpm/bus";
+const TPM_BUS: &str = "DBUS_SESSION_BUS_ADDRESS=unix:path=/media/tpm/bus";
 const RECOVERY: &str = "--recovery-dir /media/safe";
 
 /// Adds the link, the package's users, the answers and a PIN file to a machine.
@@ -50,20 +50,20 @@ fn listen(machine: &Machine, line: &str, socket: &str) {
 
 fn start_tpm(machine: &Machine) {
     tool::require_all(["swtpm", "libtpm2_pkcs11.so.1", "tpm2", "tpm2-abrmd", "dbus-daemon"]);
-    machine.run("mkdir /run/tpm").success();
-    let swtpm = "swtpm socket --tpm2 --flags not-need-init,startup-clear --tpmstate dir=/run/tpm \
-                 --server type=unixio,path=/run/tpm/socket \
-                 --ctrl type=unixio,path=/run/tpm/socket.ctrl";
-    listen(machine, swtpm, "/run/tpm/socket -a -S /run/tpm/socket.ctrl");
+    machine.run("mkdir /media/tpm").success();
+    let swtpm = "swtpm socket --tpm2 --flags not-need-init,startup-clear --tpmstate \
+                 dir=/media/tpm --server type=unixio,path=/media/tpm/socket \
+                 --ctrl type=unixio,path=/media/tpm/socket.ctrl";
+    listen(machine, swtpm, "/media/tpm/socket -a -S /media/tpm/socket.ctrl");
 }
 
 /// Starts tpm2-abrmd in place of the kernel's resource manager, with its limit of three keys.
 fn start_resource_manager(machine: &Machine) {
-    let bus = "<busconfig><listen>unix:path=/run/tpm/bus</listen><policy context='default'>\
+    let bus = "<busconfig><listen>unix:path=/media/tpm/bus</listen><policy context='default'>\
                <allow user='*'/><allow own='*'/><allow send_destination='*'/>\
                <allow receive_sender='*'/></policy></busconfig>";
     write(machine, "/etc/tpm-bus.conf", bus);
-    listen(machine, "dbus-daemon --nofork --config-file /etc/tpm-bus.conf", "/run/tpm/bus");
+    listen(machine, "dbus-daemon --nofork --config-file /etc/tpm-bus.conf", "/media/tpm/bus");
     let manager = format!("tpm2-abrmd --session --allow-root --tcti {RAW_TPM} -r 3");
     machine.run(&format!("{TPM_BUS} setsid {manager} >>/run/device.log 2>&1 &")).success();
     let probe = format!("{TPM_BUS} tpm2 getrandom --hex --tcti={TPM} 1");
@@ -211,8 +211,9 @@ fn softhsm_serves_and_unseals_and_custodians_replace_it() {
     let other_method = format!("{SETUP} --unseal tpm {RECOVERY}");
     assert_fails(&machine.run(&other_method), 1, "already have another unseal method");
 
-    machine.run("systemctl restart hsm-engine").success();
+    machine.reboot();
     await_state(&machine, "active");
+    await_page(&machine, "RSA-PSS");
 
     let lose_device = "systemctl stop hsm-device-link@main hsm-engine && \
                        rm -r /var/lib/hsm-device-link/softhsm/* && \
@@ -248,8 +249,9 @@ fn a_restore_with_device_unsealing_resumes_after_a_password_reset() {
     new.follow_doc_section(&[UNSEAL_PAGE], "### Reset an admin's password", &[]);
     new.run_in_terminal(&restore, "correct horse battery staple").success();
     assert_served_by_device(&new, "ECDSA");
-    new.run("systemctl restart hsm-engine").success();
+    new.reboot();
     await_state(&new, "active");
+    await_page(&new, "ECDSA");
     assert_no_unseal_secret_on_disk(&new);
 }
 
@@ -268,8 +270,9 @@ fn a_tpm_serves_and_unseals() {
     assert_fails(&machine.run("hsm device add other tpm"), 1, "already a device");
     assert_both_key_types_serve(&machine);
     assert_no_unseal_secret_on_disk(&machine);
-    machine.run("systemctl restart hsm-engine").success();
+    machine.reboot();
     await_state(&machine, "active");
+    await_page(&machine, "RSA-PSS");
 }
 
 #[test]
@@ -298,8 +301,9 @@ fn systemd_unseals_with_the_tpm_until_the_boot_state_changes() {
         "systemctl stop hsm-engine && systemctl reset-failed && \
          for kind in -t -l -s; do tpm2 flushcontext --tcti={RAW_TPM} $kind; done"
     );
-    let restart = format!("{stop} && systemctl start hsm-engine");
-    machine.run(&restart).success();
+    machine.run(&stop).success();
+    machine.reboot();
+    await_page(&machine, "ECDSA");
     machine.run(&stop).success();
     machine.run(&format!("tpm2 pcrextend --tcti={RAW_TPM} 7:sha256={}", "00".repeat(32))).success();
     machine.run("! systemctl start hsm-engine").success();
@@ -307,6 +311,9 @@ fn systemd_unseals_with_the_tpm_until_the_boot_state_changes() {
     let creds = format!("{variable} systemd-creds");
     let heading = "### Encrypt the secret again";
     machine.follow_doc_section(&[UNSEAL_PAGE], heading, &[("systemd-creds", &creds)]);
+    await_state(&machine, "active");
+    machine.run(&stop).success();
+    machine.reboot();
     await_state(&machine, "active");
 
     let reset = format!(
@@ -402,8 +409,9 @@ fn a_kms_serves_and_unseals() {
     set_up(&machine, &format!("{options} --unseal device {RECOVERY}"));
     assert_both_key_types_serve(&machine);
     assert_no_unseal_secret_on_disk(&machine);
-    machine.run("systemctl restart hsm-engine").success();
+    machine.reboot();
     await_state(&machine, "active");
+    await_page(&machine, "RSA-PSS");
 }
 
 #[test]
@@ -450,5 +458,7 @@ fn a_device_is_added_to_a_running_cluster_and_takes_over_unsealing() {
     write(&machine, ENGINE, &format!("unseal = 'device'\n{}", read(&machine, ENGINE)));
     machine.run("rm /etc/hsm-engine/unseal").success();
     reload(&machine);
+    await_page(&machine, "ECDSA");
+    machine.reboot();
     await_page(&machine, "ECDSA");
 }

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use hsm_e2e::{CommandOutput, Machine, wait};
 
+use crate::setup::await_served;
+
 const DOC_PAGES: [&str; 3] = [
     include_str!("../../../../docs/operations.md"),
     include_str!("../../../../docs/upgrade.md"),
@@ -64,6 +66,8 @@ fn the_documented_commands_work_in_order() {
         follow_doc_section(&machine, "## 5. The proxy", &[("ok      www.example.org", "")]);
     assert!(transcript.contains("89 days left, key proven"), "{transcript}");
     assert_served(&machine);
+    machine.reboot();
+    await_served(&machine, "ca.crt", "www.example.org");
 
     let main_process = || machine.run("systemctl show --property MainPID hsm-proxy").success();
     let old = main_process();
@@ -85,6 +89,9 @@ fn the_documented_commands_work_in_order() {
     follow_doc_section(&machine, "## Another unseal secret", &[]);
     let log = follow_doc_section(&machine, "## 6. The audit log", &[]);
     assert!(log.contains("www"), "{log}");
+    machine.reboot();
+    await_served(&machine, "ca.crt", "www.example.org");
+    machine.run("systemctl is-active hsm-proxy.socket").success();
 
     machine.run("systemctl stop hsm-proxy.socket hsm-proxy hsm-engine").success();
     let file = Path::new("/etc/hsm-engine/engine.toml");

@@ -5,8 +5,8 @@ use hsm_e2e::{Machine, wait};
 use serde_json::json;
 
 use crate::setup::{
-    ANSWERS, ENGINE, PROXY, SETUP, assert_fails, assert_served, documented_answers, machine, read,
-    write,
+    ANSWERS, ENGINE, PROXY, SETUP, assert_fails, assert_served, await_served, documented_answers,
+    machine, read, write,
 };
 
 pub(crate) const BACKUP_PAGE: &str = include_str!("../../../../docs/backup.md");
@@ -185,7 +185,8 @@ fn a_blank_machine_serves_the_site_after_the_documented_restore() {
     assert_ne!(read(&new, "/etc/hsm-engine/unseal"), old_secret);
     let owners = new.run("stat -c '%U:%G %a' /var/lib/hsm-proxy/state /etc/hsm-proxy/users");
     assert_eq!(owners.success(), "hsm-proxy:hsm-proxy 600\nroot:hsm-proxy 640\n");
-    new.run("systemctl is-enabled hsm-engine && systemctl is-enabled hsm-proxy").success();
+    new.reboot();
+    await_served(&new, OWN_CA, SITE);
     wait::eventually("backups continue", || {
         new.run("ls /var/lib/hsm-engine/backups/hsm-*.age").code == Some(0)
     });

@@ -80,6 +80,13 @@ pub(crate) fn assert_served(machine: &Machine, ca: &str, host_and_port: &str) {
     assert_eq!(machine.run(&get).success(), "a page\n");
 }
 
+/// Like [`assert_served`], for a proxy that may still be connecting to its engines.
+#[track_caller]
+pub(crate) fn await_served(machine: &Machine, ca: &str, host_and_port: &str) {
+    let get = format!("curl -s --cacert {ca} --connect-to ::127.0.0.1 https://{host_and_port}/");
+    wait::eventually(&get, || machine.run(&get).stdout == "a page\n");
+}
+
 /// Returns the target of the redirect on port 80.
 fn redirect(machine: &Machine) -> String {
     let get = "curl -sS -o /dev/null -w '%{redirect_url}' --resolve www.example.org:80:127.0.0.1";
@@ -152,7 +159,8 @@ fn the_documented_setup_works_and_reruns_keep_the_operators_edits() {
     write(&machine, PROXY, &format!("include = \"*.site.toml\"\n{edited}"));
     set_up(&machine);
     assert_served(&machine, OWN_CA, "shop.example.net:443");
-    assert_served(&machine, OWN_CA, "www.example.org:443");
+    machine.reboot();
+    await_served(&machine, OWN_CA, "www.example.org:443");
 
     machine.run("systemctl stop hsm-engine; rm /etc/hsm-engine/unseal").success();
     assert_fails(&machine.run(SETUP), 66, "a new secret would not unseal it");
@@ -386,10 +394,10 @@ fn setup_imports_the_sites_and_keys_of_a_running_nginx() {
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|module| format!("{module}_temp_path /run/nginx-{module};"));
     let main = format!(
-        "events {{}}\nhttp {{ access_log off; {} include sites/*; }}\n",
+        "events {{}}\nhttp {{ access_log /var/log/nginx/a; {} include sites/*; }}\n",
         temporary.concat()
     );
-    machine.run("mkdir -p /etc/nginx/sites; chmod 600 /etc/shop.pem").success();
+    machine.run("mkdir -p /etc/nginx/sites /var/log/nginx; chmod 600 /etc/shop.pem").success();
     write(&machine, "/etc/nginx/nginx.conf", &main);
     write(
         &machine,
@@ -431,6 +439,12 @@ fn setup_imports_the_sites_and_keys_of_a_running_nginx() {
     assert_eq!(machine.run(php).success(), "403 Forbidden\n");
     assert!(read(&machine, PROXY).contains("\nlisten = [\"127.0.0.1:8443\"]\n"));
     machine.run("test -s /etc/www.key && ! grep -r PRIVATE /etc/hsm-proxy").success();
+
+    wait::eventually("requests are logged", || {
+        machine.run("grep /php /var/log/hsm-proxy/a.log").code == Some(0)
+    });
+    // The operator's own rule is not duplicated.
+    machine.run("mv /etc/logrotate.d/hsm-proxy /etc/logrotate.d/own").success();
 
     // Later runs need neither the key files nor nginx's configuration.
     for removed in ["/etc/www.key /etc/shop.key", "/etc/nginx/nginx.conf"] {

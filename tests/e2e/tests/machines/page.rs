@@ -10,7 +10,7 @@ const START_ETCD: &str = "mkdir /etc/hsm-store-link && cd /etc/hsm-store-link &&
     $new -subj /CN=CA -keyout ca.key -out ca.pem && \
     $new -subj /CN=link -keyout link.key -out link.pem -CA ca.pem -CAkey ca.key \
         -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:127.0.0.7 && \
-    setsid --fork etcd --data-dir=/run/etcd --max-txn-ops=10000 --max-request-bytes=8388608 \
+    setsid --fork etcd --data-dir=/media/etcd --max-txn-ops=10000 --max-request-bytes=8388608 \
         --listen-client-urls=https://127.0.0.7:2379 --advertise-client-urls=https://127.0.0.7:2379 \
         --client-cert-auth --trusted-ca-file=ca.pem --cert-file=link.pem --key-file=link.key \
         >/run/etcd.log 2>&1";
@@ -41,7 +41,7 @@ fn the_documented_setup_of_the_first_machine_works() {
 
     // Although root ran the commands, the engine's user can still open all files.
     machine.run(&format!("systemctl stop hsm-engine && {status}")).success();
-    machine.run("systemctl start hsm-engine").success();
+    machine.reboot();
     wait::eventually("the machine is in touch", || {
         let info = machine.run("hsm cluster info").stdout;
         info.contains("in-touch") && info.contains("tcp://127.0.0.7:2224")

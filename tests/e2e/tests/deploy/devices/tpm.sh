@@ -1,6 +1,6 @@
 module=$(echo /usr/lib/*-linux-gnu/libtpm2_pkcs11.so.1)
 interface=TPM2_PKCS11_TCTI=tabrmd:bus_type=session
-bus=DBUS_SESSION_BUS_ADDRESS=unix:path=/run/tpm/bus
+bus=DBUS_SESSION_BUS_ADDRESS=unix:path=/media/tpm/bus
 
 as_link() {
     runuser -u hsm-device-link -- env $interface $bus TPM2_PKCS11_BACKEND=esysdb \
