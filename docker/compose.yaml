@@ -129,7 +129,6 @@ services:
       engine: { condition: service_started }
       backend: { condition: service_started }
     volumes:
-      - ./proxy.toml:/etc/hsm/proxy.toml:ro
       - ./certs:/etc/hsm/certs:ro   # chains only: there are no key files
       - site:/etc/hsm/site:ro
       - proxy-state:/var/lib/hsm-proxy   # certificates from ACME

@@ -81,13 +81,14 @@ fn up_serves_a_site_that_survives_restarts() {
     await_progress();
     let engine = "docker compose exec engine";
     // The containers keep their mounted files, so only the next start would miss these.
-    const STALE: &str = ".toml: the mount's source was replaced, moved or deleted";
+    const STALE: &str = ": the mount's source was replaced, moved or deleted";
     let warnings = |line: &str| docker.try_run(line).stdout.matches(STALE).count();
     let [engine_log, proxy_log] = ["engine", "proxy"].map(|it| format!("docker compose logs {it}"));
     assert_eq!(warnings("docker compose logs"), 0);
-    docker.run("mv engine.toml moved; cp -p proxy.toml new; mv new proxy.toml");
+    // The proxy runs from a copy of proxy.toml, so an editor may replace that file.
+    docker.run("mv engine.toml moved; sed -i '' proxy.toml; rm -r certs; mkdir certs");
     wait::eventually("all warn", || {
-        warnings(&engine_log) == 2 && docker.run(&proxy_log).contains(&format!("proxy{STALE}"))
+        warnings(&engine_log) == 2 && docker.run(&proxy_log).contains(&format!("certs{STALE}"))
     });
     let pid = format!("{engine} cat /run/hsm-engine/engine-0.pid");
     let killed = docker.run(&pid);
@@ -101,11 +102,12 @@ fn up_serves_a_site_that_survives_restarts() {
     let check = "docker compose exec proxy hsm-proxy check --config /etc/hsm/site/proxy.toml";
     let report = docker.run(check);
     assert!(
-        ["engine", "proxy"].iter().all(|it| report.contains(&format!("{it}{STALE}"))),
+        ["engine.toml", "certs"].iter().all(|it| report.contains(&format!("{it}{STALE}"))),
         "{report}"
     );
     docker.run("mv moved engine.toml");
     wait::eventually("only the proxy warns", || warnings(check) == 1);
+    assert!(!docker.run(&proxy_log).contains("/etc/hsm/proxy.toml"));
     docker.run("docker compose restart engine");
     await_progress();
     let state = docker.run(STATE);
