@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keycore_client::LoginFailure;
-use keycore_wire::{DeviceStatus, MonitoringReport, StoreStatus};
+use keycore_wire::{DeviceStatus, MonitoringReport, RefusalCode, StoreStatus};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
@@ -145,9 +145,15 @@ impl StatusQueries {
 impl EngineStatus {
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let down = self.signers.iter().filter(|signer| !signer.up);
+        let remedy = if self.are_credentials_refused() {
+            "correct the proxy's login first: see `user` and `password-file` in [hsm]"
+        } else {
+            Kind::EngineDown.remedy()
+        };
         let mut all: Vec<_> = down
             .map(|it| {
-                Finding::warning(Kind::EngineDown, &it.name, it.cause.as_ref().unwrap_or(&it.state))
+                let cause = it.cause.as_ref().unwrap_or(&it.state);
+                Finding { remedy, ..Finding::warning(Kind::EngineDown, &it.name, cause) }
             })
             .collect();
         all.extend(self.signers.iter().filter(|signer| signer.up).filter_map(|it| {
@@ -165,6 +171,20 @@ impl EngineStatus {
             all.extend(findings::from_device(engine, device, &self.devices));
         }
         all
+    }
+
+    /// Whether the proxy has no session because an engine has refused its password or uid.
+    fn are_credentials_refused(&self) -> bool {
+        let login = self.login.as_ref().filter(|login| login.time_left.is_zero());
+        let code = login.and_then(|login| Some(login.refusal.as_ref()?.code));
+        matches!(
+            code,
+            Some(
+                RefusalCode::BadCredentials
+                    | RefusalCode::AccountLocked
+                    | RefusalCode::LoginThrottled
+            )
+        )
     }
 
     pub(crate) fn login_finding(&self) -> Option<Finding> {

@@ -76,6 +76,8 @@ fn a_proxy_with_an_outdated_password_locks_out_no_other() {
         wait::eventually("the login is refused", || {
             proxy.page("/readyz").contains("the login fails: wrong user name or password")
         });
+        let page = proxy.page("/readyz");
+        assert!(page.contains("`password-file`") && !page.contains("is unsealed"), "{page}");
     }
     stack.start_proxy("");
     stack.assert_serves();
