@@ -15,6 +15,7 @@ use crate::connection::Connection;
 use crate::error::CliError;
 use crate::output::Output;
 
+mod access_log;
 mod account;
 mod answers;
 mod certificate;
@@ -22,6 +23,7 @@ mod cluster;
 mod device;
 mod device_commands;
 mod diagnostics;
+mod dns_helper;
 mod draft;
 mod engines;
 mod files;
@@ -38,7 +40,9 @@ mod restore;
 mod saved;
 mod service;
 mod trust;
+mod units;
 mod unseal;
+mod web_server;
 
 pub(crate) use device_commands::{AddDevice, CheckDevice, WrapUnseal};
 
@@ -53,6 +57,7 @@ use restore::Restore;
 use service::{PROXY_CONFIGURATION, Service};
 use trust::Owners;
 use unseal::AutoUnseal;
+use web_server::WebServer;
 
 const LOCK: &str = "/run/hsm-setup.lock";
 
@@ -140,6 +145,8 @@ impl Setup {
             return Err(CliError::setup(CliError::USAGE, NO_IMPORT_INTO_DEVICE, answers.advice()));
         }
         certificate::check_files(&answers)?;
+        let web_server =
+            answers.web_server.map(|kind| WebServer::plan(kind, proxy.user())).transpose()?;
 
         let engine_account = Account::ensure("hsm-engine", None, &report)?;
         let proxy_account = Account::ensure("hsm-proxy", Some(&engine_account), &report)?;
@@ -158,8 +165,13 @@ impl Setup {
             proxy.limit_clients(rate.flatten(), &report);
         }
         let link = link.as_ref();
-        let requirements =
-            Requirements { proxy: &proxy_account, link, unseal: self.unseal, recovery_dir };
+        let requirements = Requirements {
+            proxy: &proxy_account,
+            web_server: web_server.as_ref().map(|server| &server.account),
+            link,
+            unseal: self.unseal,
+            recovery_dir,
+        };
         let sockets = engines::ensure(&engine_service, &requirements, timeout, &report)?;
         let cluster = Cluster {
             sockets: &sockets,
@@ -176,7 +188,12 @@ impl Setup {
         if let Source::Nginx(import) = &answers.source {
             import.report_remaining_steps(proxy.listen(), &report);
         }
-        Ok(report.finish(&url))
+        match web_server {
+            Some(server) => {
+                server.ensure(&answers.hosts[0], proxy.user(), &engine_account, &report)
+            }
+            None => Ok(report.finish(&url)),
+        }
     }
 
     fn restore(&self, backup: &Path, connection: &Connection) -> Result<Output, CliError> {

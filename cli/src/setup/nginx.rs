@@ -288,8 +288,8 @@ impl Import {
             )),
             None if self.listen.is_empty() => {}
             None => report.warn(
-                "nginx was not changed: disable it, or remove its HTTPS servers, so that it does \
-                 not take the proxy's ports at the next boot",
+                "nginx was not changed: run `systemctl disable nginx`, or remove its servers, so \
+                 that it does not take the proxy's ports at the next boot",
             ),
         }
     }

@@ -1,6 +1,7 @@
 //! Section 5 of `docs/operations.md`: configures, checks and starts the proxy.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use super::answers::{Answers, Hosts, Source};
 use super::program::{command, has_systemd, run};
 use super::report::Report;
 use super::service::{PROXY_CONFIGURATION, Service, is_active};
-use super::{diagnostics, draft, files, handshake, ports};
+use super::{access_log, diagnostics, dns_helper, draft, files, handshake, ports};
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -121,6 +122,7 @@ impl<'a> Proxy<'a> {
     ) -> Result<String, CliError> {
         let Service { account, configuration, .. } = service;
         account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
+        dns_helper::ensure(service, report)?;
         files::ensure(configuration, files::PUBLIC, report, || {
             let text = self.configuration(sockets);
             let advice = match self.answers.source {
@@ -137,6 +139,7 @@ impl<'a> Proxy<'a> {
             let advice = format!("fix {PROXY_CONFIGURATION}, and run hsm setup again");
             self.check(service, configuration, advice, report)?;
         }
+        access_log::ensure_rotation(&ExistingConfig::load(configuration)?.logs(), account, report)?;
         let address = self.address();
         let host = &self.answers.hosts[0];
         let is_running = ports::has_listener(account.uid, address.port());
@@ -347,6 +350,8 @@ pub(super) fn start_restored(
     let Service { account, configuration, .. } = service;
     let config = ExistingConfig::load(configuration)?;
     account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
+    dns_helper::ensure(service, report)?;
+    access_log::ensure_rotation(&config.logs(), account, report)?;
     let address = config.proxy.listen.first().copied().unwrap_or(DEFAULT_LISTEN);
     let is_listening = || ports::has_listener(account.uid, address.port());
     service.ensure(is_listening(), timeout, report, || {
@@ -556,6 +561,7 @@ struct ExistingConfig {
     proxy: Listeners,
     hsm: Login,
     acme: Table,
+    log: Table,
     site: Vec<Site>,
 }
 
@@ -583,6 +589,13 @@ impl ExistingConfig {
         Ok(config)
     }
 
+    /// Returns the files of the shared access log and of the sites' own.
+    fn logs(&self) -> BTreeSet<&Path> {
+        let own = self.site.iter().filter_map(|site| site.access_log.as_ref());
+        let all = own.chain(self.log.get("access")).filter_map(Value::as_str);
+        all.filter(|log| !["off", "stdout", "stderr"].contains(log)).map(Path::new).collect()
+    }
+
     fn site_for(&self, host: &DnsName) -> Option<&Site> {
         self.site.iter().find(|site| site.has(host))
     }
@@ -607,6 +620,8 @@ struct Site {
     host: Hosts,
     cert: Option<Value>,
     to: Option<String>,
+    #[serde(rename = "access-log")]
+    access_log: Option<Value>,
 }
 
 impl Site {

@@ -12,9 +12,9 @@ use keycore_wire::DeviceName;
 use rustix::process::{Resource, Rlimit, setrlimit};
 use rustix::thread::{CapabilitySet, capability_is_in_bounding_set};
 
-use super::files;
 use super::program::{command, has_systemd, query, run};
 use super::report::Report;
+use super::{files, units};
 use crate::account::Account;
 use crate::error::CliError;
 
@@ -31,7 +31,7 @@ const LOG_LINES: usize = 10;
 /// How much of the end of a log file is searched for those lines, in bytes.
 const MAX_LOG_TAIL: u64 = 256 * 1024;
 
-const LOGROTATE_DIRECTORY: &str = "/etc/logrotate.d";
+pub(super) const LOGROTATE_DIRECTORY: &str = "/etc/logrotate.d";
 
 /// A service whose executable and user have the same name.
 pub(super) struct Service<'a> {
@@ -91,7 +91,8 @@ impl<'a> Service<'a> {
         let is_active = is_active(name);
         let is_running = is_running || is_active;
         if is_active {
-            self.enable_unit(report)?;
+            // It may have been started manually.
+            units::enable(name, report)?;
         } else if !is_running && has_systemd() {
             self.start_unit(report)?;
         } else if !has_systemd() {
@@ -145,29 +146,9 @@ impl<'a> Service<'a> {
         }
     }
 
-    /// Enables the unit, so that a manually started service also starts at boot.
-    fn enable_unit(&self, report: &Report) -> Result<(), CliError> {
-        let name = &self.name;
-        if query("systemctl", &["is-enabled", name]).is_none() {
-            run(
-                command("systemctl").args(["enable", name]),
-                "fix that, and run this command again",
-            )?;
-            report.created(format_args!("autostart entry for {name}"));
-        }
-        Ok(())
-    }
-
     fn start_unit(&self, report: &Report) -> Result<(), CliError> {
         let unit = format!("{}.service", self.name);
-        let state = query("systemctl", &["show", "--property=LoadState", &unit]);
-        if state.is_some_and(|state| state.ends_with("=not-found")) {
-            // All instances share the file of their template.
-            let template = self.name.split_inclusive('@').next().unwrap_or_default();
-            let path = PathBuf::from(format!("/etc/systemd/system/{template}.service"));
-            let text = with_program(self.unit, self.account.name, &self.program);
-            files::ensure(&path, files::PUBLIC, report, || Ok(text))?;
-        }
+        units::install(&unit, &with_program(self.unit, self.account.name, &self.program), report)?;
         // After several consecutive failures, systemd refuses to start the unit again.
         let _ = query("systemctl", &["reset-failed", &unit]);
         // Some versions of systemd don't report a failed start for `enable --now`.
@@ -215,9 +196,7 @@ impl<'a> Service<'a> {
     /// Configures logrotate for the log file. The service never reopens it, hence `copytruncate`.
     fn ensure_log_rotation(&self, report: &Report) -> Result<(), CliError> {
         let log = self.log_location();
-        if query("logrotate", &["--version"]).is_none() {
-            report.warn(format_args!("{log} grows without limit until logrotate is installed"));
-        }
+        warn_without_logrotate(&log, report);
         let path = Path::new(LOGROTATE_DIRECTORY).join(format!("{}-setup", self.name));
         files::ensure(&path, files::PUBLIC, report, || {
             let rules = "su root root\nsize 10M\nrotate 5\ncopytruncate\ncompress\nmissingok";
@@ -268,13 +247,19 @@ impl<'a> Service<'a> {
     }
 }
 
+pub(super) fn warn_without_logrotate(log: &str, report: &Report) {
+    if query("logrotate", &["--version"]).is_none() {
+        report.warn(format_args!("{log} grows without limit until logrotate is installed"));
+    }
+}
+
 /// Returns whether a systemd unit is active.
 pub(super) fn is_active(unit: &str) -> bool {
     has_systemd() && query("systemctl", &["is-active", unit]).is_some()
 }
 
 /// Rewrites a unit's `Exec` lines to run `program` instead of the packaged executable `name`.
-fn with_program(unit: &str, name: &str, program: &Path) -> String {
+pub(super) fn with_program(unit: &str, name: &str, program: &Path) -> String {
     let escaped = program.display().to_string().replace('%', "%%");
     let rewritten = |line: &str| {
         let (key, command) = line.split_once('=').filter(|(key, _)| key.starts_with("Exec"))?;

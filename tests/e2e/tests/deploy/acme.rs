@@ -5,24 +5,27 @@ use std::time::Duration;
 use hsm_e2e::{Machine, tool, wait};
 use serde_json::json;
 
+use crate::recovery::{RESTORE_COMMAND, save};
+use crate::removal::remove_everything;
 use crate::setup::{PROXY, assert_served, machine, read, self_signed, serve, write};
 
-const PAGES: [&str; 2] =
-    [include_str!("../../../../docs/acme.md"), include_str!("../../../../docs/pkcs11.md")];
+const PAGES: [&str; 1] = [include_str!("../../../../docs/acme.md")];
 const TIMEOUT: Duration = Duration::from_secs(120);
 const DIRECTORY: &str = "https://localhost:14000/dir";
 
 /// A TSIG key that may change the whole zone, like a provider's token.
-const TOKEN: &str = "dG9rZW4gb2YgdGhlIHdob2xlIHpvbmUu";
+pub(crate) const TOKEN: &str = "dG9rZW4gb2YgdGhlIHdob2xlIHpvbmUu";
 
 /// Starts Knot for example.org, and Pebble, with its root in `root`. Returns keys of `[acme]`.
-fn start_ca(machine: &Machine) -> String {
+pub(crate) fn start_ca(machine: &Machine) -> String {
     tool::require_all(["knotd", "kdig", "pebble"]);
+    // lexicon asks the system's resolver for the zone.
+    machine.run("rm -f /etc/resolv.conf; echo nameserver 127.0.0.1 >/etc/resolv.conf").success();
     self_signed(machine, "acme", "localhost");
     let zone = "$TTL 1\n@ SOA ns admin 1 1 1 600 1\n@ NS ns\n@ TXT kept\n* A 127.0.0.1\n";
     write(machine, "/etc/example.org.zone", zone);
     let knot = format!(
-        "server:\n  rundir: /run\n  listen: 127.0.0.1@53\ndatabase:\n  storage: /run\n\
+        "server:\n  rundir: /media\n  listen: 127.0.0.1@53\ndatabase:\n  storage: /media\n\
          key:\n- id: all\n  algorithm: hmac-sha256\n  secret: {TOKEN}\n\
          acl:\n- id: all\n  key: all\n  action: update\n\
          zone:\n- domain: example.org\n  storage: /etc\n  acl: all\n"
@@ -49,19 +52,19 @@ fn start_ca(machine: &Machine) -> String {
 }
 
 #[track_caller]
-fn await_success(machine: &Machine, line: &str) {
+pub(crate) fn await_success(machine: &Machine, line: &str) {
     wait::until(line, TIMEOUT, || {
         std::thread::sleep(Duration::from_millis(200));
         (machine.run(line).code == Some(0)).then_some(())
     });
 }
 
-fn visit(host: &str) -> String {
+pub(crate) fn visit(host: &str) -> String {
     format!("curl -sS --cacert root --connect-to ::127.0.0.1 https://{host}/")
 }
 
 /// Prints the services' log if the test fails.
-struct LogOnFailure<'a>(&'a Machine);
+pub(crate) struct LogOnFailure<'a>(pub(crate) &'a Machine);
 
 impl Drop for LogOnFailure<'_> {
     fn drop(&mut self) {
@@ -81,10 +84,13 @@ fn a_site_leaves_certbot_and_gets_a_wildcard_without_the_dns_token() {
 
     let acme = start_ca(machine);
     let ddns = [
+        // Setup has installed the units.
+        ("install -m 0644", "# skipped"),
         ("cloudflare", "ddns"),
         ("CLOUDFLARE", "DDNS"),
         ("YOUR_API_TOKEN", &format!("hmac-sha256:all:{TOKEN}")),
-        ("ZONE_ID=YOUR_ZONE_ID", "DDNS_SERVER=127.0.0.1"),
+        // Debian's lexicon tries to download the Public Suffix List.
+        ("ZONE_ID=YOUR_ZONE_ID", "DDNS_SERVER=127.0.0.1\nHTTPS_PROXY=http://127.0.0.1:3000"),
     ];
     machine.follow_doc_section(&PAGES, "### The DNS helper", &ddns);
     let acme = format!("[acme]\n{acme}dns-program = 'unix:/run/hsm-acme-dns.sock'\n");
@@ -93,6 +99,15 @@ fn a_site_leaves_certbot_and_gets_a_wildcard_without_the_dns_token() {
     for host in ["www.example.org", "any.example.org"] {
         await_success(machine, &visit(host));
     }
+    machine.reboot();
+    renew_wildcard(machine);
+
+    let machine = &move_to_a_new_machine(machine);
+    let _log = LogOnFailure(machine);
+    renew_wildcard(machine);
+    machine.reboot();
+    renew_wildcard(machine);
+
     let query =
         |question: &str| machine.run(&format!("kdig +short @127.0.0.1 {question}")).success();
     assert_eq!(query("TXT _acme-challenge.example.org"), "");
@@ -120,6 +135,26 @@ fn a_site_leaves_certbot_and_gets_a_wildcard_without_the_dns_token() {
     assert_eq!(request("hsm-proxy", &allowed).success().trim(), "ok");
     assert!(query("TXT _acme-challenge.example.org").contains(&value));
 
+    // Knot refuses an update of a zone that it lacks, but lexicon prints True.
+    let file = "/etc/hsm-acme-dns.env";
+    let working = read(machine, file);
+    write(machine, file, &working.replace("--zone ", "--zone _acme-challenge."));
+    let refused = allowed.replace(&value, &"x".repeat(43));
+    assert!(request("hsm-proxy", &refused).success().contains("the change failed"));
+    assert!(machine.log().contains("does not show the update"));
+
+    for (fault, expected) in [
+        // The zone's name server is the resolver here.
+        (format!("cp -p {file} saved"), "with split-horizon DNS, set acme.dns-resolvers"),
+        (format!("echo PATH=/media >>{file}"), "lexicon ddns is missing or unusable"),
+        (format!("rm {file}"), "/etc/hsm-acme-dns.env is missing"),
+    ] {
+        let report = machine.run(&format!("{fault}; hsm-proxy check; cp -p saved {file}")).stdout;
+        assert!(report.contains(expected), "{report}");
+    }
+    machine.run("rm saved").success();
+    write(machine, file, &working);
+
     // This hook shows who has the token, and prints it as a provider's error message might.
     write(
         machine,
@@ -134,11 +169,38 @@ fn a_site_leaves_certbot_and_gets_a_wildcard_without_the_dns_token() {
     let reply = request("hsm-proxy", &allowed).success();
     assert!(reply.contains("the change failed") && !reply.contains(TOKEN), "{reply}");
     let log = machine.log();
-    let uid = log.lines().find(|it| it.contains(TOKEN)).unwrap().split_once("uid=").unwrap().1;
+    assert!(!log.contains(TOKEN));
+    let line = log.lines().find(|it| it.contains("$LEXICON_DDNS_AUTH_TOKEN")).unwrap();
+    let uid = line.split_once("uid=").unwrap().1;
     let proxy_uid = machine.run("id -u hsm-proxy").success();
     assert!(!["0", proxy_uid.trim()].contains(&uid.split(' ').next().unwrap()), "{uid}");
     let denied = machine.run("runuser -u hsm-proxy cat /etc/hsm-acme-dns.env");
     assert!(denied.stderr.contains("Permission denied"), "{denied:?}");
+
+    remove_everything(machine, &[TOKEN]);
+}
+
+/// Pebble reuses no authorization, so each renewal needs the helper.
+#[track_caller]
+fn renew_wildcard(machine: &Machine) {
+    await_success(machine, &visit("any.example.org"));
+    let show = "openssl s_client -connect 127.0.0.1:443 -servername any.example.org </dev/null | \
+                openssl x509";
+    machine.run(&format!("{show} >old && hsm-proxy renew '*.example.org'")).success();
+    await_success(machine, &format!("{show} >new && ! cmp old new"));
+}
+
+/// Restores a backup on a machine that has only the programs. The CA and the DNS stay on `old`.
+fn move_to_a_new_machine(old: &Machine) -> Machine {
+    let new = old.boot_successor();
+    new.run("rm -f /etc/resolv.conf; echo nameserver 127.0.0.1 >/etc/resolv.conf").success();
+    new.run("cd target/shipped; install -t /usr/local/bin hsm hsm-engine hsm-proxy").success();
+    new.run(&format!("echo '{}' >root", old.run("cat root").success())).success();
+    old.run("umask 077; echo correct horse >/root/hsm-admin.password").success();
+    save(old, "/etc/acme.pem", &new);
+    old.run("systemctl stop 'hsm-*'").success();
+    new.run(&format!("{RESTORE_COMMAND} && rm -r /etc/saved*")).success();
+    new
 }
 
 /// Imports a site with certbot's files, while its CA is down.
@@ -182,71 +244,4 @@ fn leave_certbot(machine: &Machine) {
     }
     machine.run("cp /etc/letsencrypt/live/www/site.pem root; systemctl start hsm-proxy").success();
     await_success(machine, &visit("www.example.org"));
-}
-
-#[test]
-#[ignore = "manual: a minute of load; needs privileged, systemd, iproute2, pebble, knot, nginx, \
-            apache2, pkcs11-provider, wrk"]
-fn nginx_and_apache_renew_under_load_without_a_key_file() {
-    tool::require_all(["nginx", "apache2", "wrk", "ossl-modules/pkcs11.so"]);
-    let forwarding = |name: &str| {
-        PAGES[1].split_once(&format!("* {name}: `")).unwrap().1.split('`').next().unwrap()
-    };
-    // wrk would resume its sessions.
-    let nginx = format!(
-        "ssl_session_tickets off; server {{ listen 80; server_name www.example.org; {} }}",
-        forwarding("nginx")
-    );
-    renew_under_load("nginx", "### nginx", "/etc/nginx/conf.d/acme.conf", &nginx);
-    let apache = format!(
-        "SSLSessionTickets off\nSSLSessionCache none\nProxyPreserveHost On\n{}\n",
-        forwarding("Apache")
-    );
-    renew_under_load("apache2", "### Apache", "/etc/apache2/conf-enabled/acme.conf", &apache);
-}
-
-fn renew_under_load(service: &str, heading: &str, file: &str, settings: &str) {
-    let machine = &Machine::with_pkcs11_library();
-    let _log = LogOnFailure(machine);
-    let acme = format!("[acme]\n{}", start_ca(machine));
-    machine.follow_doc_section(&PAGES, "## OpenSSL", &[]);
-    machine.follow_doc_section(&PAGES, "## Web servers", &[]);
-    write(machine, file, settings);
-    let install = format!(
-        "set -e; install -t /usr/local/bin target/shipped/hsm-proxy
-         mkdir -p /etc/hsm-proxy /var/log/{service} /var/lib/{service}; a2enmod ssl proxy_http
-         cp /lib/systemd/system/{service}.service /etc/systemd/system; systemctl start {service}"
-    );
-    machine.run(&install).success();
-    machine.follow_doc_section(
-        &PAGES,
-        "### Automatic renewal",
-        &[("[acme]\n", &acme), ("nginx", service)],
-    );
-    await_success(machine, "test -s /etc/ssl/www.pem && ! systemctl list-jobs | grep www-");
-    machine.follow_doc_section(&PAGES, heading, &[]);
-    await_success(machine, &visit("www.example.org"));
-
-    let wrk = "wrk -t1 -c4 -d10m --timeout 60s -H 'Connection: close' https://127.0.0.1/";
-    machine.run(&format!("setsid {wrk} >wrk.log 2>&1 & echo $! >wrk.pid")).success();
-    let is_served = "openssl x509 -in /var/lib/hsm-proxy/acme/www.example.org.pem >new &&
-        openssl s_client -connect 127.0.0.1:443 </dev/null | openssl x509 | cmp - new";
-    for _ in 0..3 {
-        std::thread::sleep(Duration::from_secs(2));
-        machine.run("hsm-proxy renew www.example.org").success();
-        await_success(machine, is_served);
-    }
-    machine.run("sleep 2; kill -INT $(cat wrk.pid)").success();
-    await_success(machine, "grep Transfer wrk.log");
-    let report = machine.run("cat wrk.log").success();
-    println!("{service}: {report}");
-    assert!(!report.contains("Socket errors") && !report.contains(" 0 requests"));
-    assert!(read(machine, "/etc/ssl/www.key").starts_with("-----BEGIN PKCS#11 PROVIDER URI"));
-    machine.run("! grep -r 'PRIVATE KEY' /etc/ssl/www.* /etc/hsm* /var/lib/hsm-proxy").success();
-
-    // The key reference follows a rotation.
-    machine
-        .run("hsm-proxy acme revoke --reason key-compromise /etc/ssl/www.pem | grep rotated")
-        .success();
-    await_success(machine, is_served);
 }

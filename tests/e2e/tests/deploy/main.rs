@@ -6,11 +6,13 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test")]
 
 mod acme;
+mod audit_shipping;
 mod aws;
 mod chart;
 mod compose;
 mod controller;
 mod devices;
+mod dns_providers;
 mod docker;
 mod engine_reload;
 mod faults;
@@ -18,8 +20,10 @@ mod gateway;
 mod gateway_adoption;
 mod json;
 mod kubernetes;
+mod migration;
 mod operations_page;
 mod recovery;
+mod removal;
 mod rendering;
 mod route_scale;
 mod routine_tasks;
@@ -27,4 +31,5 @@ mod service;
 mod setup;
 mod sites_script;
 mod systemd;
+mod web_servers;
 mod workstation;

@@ -1,12 +1,14 @@
 //! Follows the manual's tasks for a machine in service: a commercial CA's certificate, removing a
-//! site, changing admins, rescuing a deleted store, and uninstalling.
+//! site, changing admins, rescuing a deleted store, adding the KMS gateway, and uninstalling.
 
 use hsm_e2e::page::{self, Step};
 use hsm_e2e::{Machine, wait};
 
 use crate::recovery::TYPED;
+use crate::removal;
 use crate::setup::{
-    ANSWERS, PROXY, SETUP, assert_fails, assert_served, documented_answers, machine, read, write,
+    ANSWERS, PROXY, SETUP, assert_fails, assert_served, await_served, documented_answers, machine,
+    read, write,
 };
 
 const PAGES: [&str; 5] = [
@@ -14,8 +16,9 @@ const PAGES: [&str; 5] = [
     include_str!("../../../../docs/certificates.md"),
     include_str!("../../../../docs/first-site.md"),
     include_str!("../../../../docs/operations.md"),
-    include_str!("../../../../docs/install.md"),
+    include_str!("../../../../docs/users.md"),
 ];
+const KMS_PAGE: &str = include_str!("../../../../docs/kms.md");
 const PUBLIC_CA: &str = "## Use a public CA with a CSR";
 const SITE: &str = "www.example.org:443";
 
@@ -83,6 +86,23 @@ fn rescue_the_store(machine: &Machine, files: &str, label: &str) {
     assert_served(machine, "root.pem", SITE);
 }
 
+/// Installs the gateway, and returns a command that creates a key through it.
+fn add_the_kms_gateway(machine: &Machine) -> String {
+    machine.follow_doc_section(&[KMS_PAGE], "### Without packages", &[("release", "shipped")]);
+    let transcript = machine.follow_doc_section(
+        &[KMS_PAGE],
+        "## Setup",
+        &[("sudo -u hsm-kms", "runuser -u hsm-kms --")],
+    );
+    let export = transcript.lines().find(|line| line.starts_with("export AWS")).unwrap();
+    format!(
+        "{export}; runuser -u hsm-proxy -- curl -sS --unix-socket /run/hsm-kms/kms.sock \
+         --aws-sigv4 aws:amz:us-east-1:kms --user $AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY \
+         -H 'X-Amz-Target: TrentService.CreateKey' -H 'Content-Type: application/x-amz-json-1.1' \
+         --data '{{}}' http://localhost/"
+    )
+}
+
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, python3"]
 fn the_documented_tasks_work_from_setup_to_uninstalling() {
@@ -116,10 +136,16 @@ fn the_documented_tasks_work_from_setup_to_uninstalling() {
     rescue_the_store(&machine, "store.db-wal", "second");
     rescue_the_store(&machine, "store.db*", "third");
 
-    // These commands need bash's brace expansion.
-    let in_bash = [("rm -", r#"bash -c 'eval rm "$@"' bash -"#)];
-    machine.follow_doc_section(&PAGES, "## Removing", &in_bash);
-    let leftovers = "find /etc /var/lib /var/log /usr/local/bin -name 'hsm*'; \
-                     grep hsm- /etc/passwd /etc/group; grep -ls '^hsm-' /proc/*/comm";
-    assert_eq!(machine.run(leftovers).stdout, "");
+    machine.follow_doc_section(&PAGES, "## Give an application access", &[]);
+    let create_key = add_the_kms_gateway(&machine);
+    machine.check_after_reboots(|| {
+        await_served(&machine, "root.pem", SITE);
+        machine.run("runuser -u billing -- hsm --user billing --peer key list").success();
+        wait::eventually("the gateway creates a key", || {
+            machine.run(&create_key).stdout.contains("KeyMetadata")
+        });
+    });
+
+    removal::add_the_files_of_other_recipes(&machine);
+    removal::remove_everything(&machine, &[TYPED]);
 }

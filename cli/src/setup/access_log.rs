@@ -1,0 +1,44 @@
+//! Rotates the proxy's access logs, because a full disk stops signing.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+use super::files;
+use super::report::Report;
+use super::service::{LOGROTATE_DIRECTORY, warn_without_logrotate};
+use crate::account::Account;
+use crate::error::CliError;
+
+const DIRECTORY: &str = "/var/log/hsm-proxy";
+
+/// Installs the packages' rule if it covers one of `logs`, and lists the files that it does not.
+pub(super) fn ensure_rotation(
+    logs: &BTreeSet<&Path>,
+    proxy: &Account,
+    report: &Report,
+) -> Result<(), CliError> {
+    let directory = Path::new(DIRECTORY);
+    let (covered, others): (Vec<&Path>, _) = logs.iter().copied().partition(|log| {
+        log.parent() == Some(directory) && log.extension().is_some_and(|it| it == "log")
+    });
+    for log in others {
+        report.note(format_args!("setup does not rotate {}: see docs/setup.md", log.display()));
+    }
+    if covered.is_empty() {
+        return Ok(());
+    }
+    if !files::exists(directory) {
+        proxy.ensure_directory(directory, 0o750)?;
+    }
+    warn_without_logrotate(DIRECTORY, report);
+    // logrotate rejects a second rule for the same file.
+    let mut rules = fs::read_dir(LOGROTATE_DIRECTORY).into_iter().flatten().flatten();
+    let prefix = format!("{DIRECTORY}/");
+    if rules.any(|rule| files::read_text(&rule.path()).is_ok_and(|text| text.contains(&prefix))) {
+        return Ok(());
+    }
+    files::ensure(&Path::new(LOGROTATE_DIRECTORY).join(proxy.name), files::PUBLIC, report, || {
+        Ok(include_str!("../../../deploy/packaging/hsm-proxy/logrotate"))
+    })
+}

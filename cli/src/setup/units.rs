@@ -1,0 +1,41 @@
+//! Installs and enables systemd units.
+
+use std::path::Path;
+
+use super::files;
+use super::program::{command, query, run};
+use super::report::Report;
+use crate::error::CliError;
+
+const ADVICE: &str = "fix that, and run this command again";
+
+/// Writes the unit file `name`, unless systemd has one, such as a package's.
+pub(super) fn install(name: &str, text: &str, report: &Report) -> Result<(), CliError> {
+    // systemd loads only instances of a template.
+    let unit = name.replace("@.", "@setup.");
+    let state = query("systemctl", &["show", "--property=LoadState", &unit]);
+    if !state.is_some_and(|state| state.ends_with("=not-found")) {
+        return Ok(());
+    }
+    // All instances share the file of their template.
+    let file = match (name.split_once('@'), name.rsplit_once('.')) {
+        (Some((template, _)), Some((_, kind))) => format!("{template}@.{kind}"),
+        _ => name.to_owned(),
+    };
+    files::ensure(&Path::new("/etc/systemd/system").join(file), files::PUBLIC, report, || Ok(text))
+}
+
+/// Makes the unit start at boot.
+pub(super) fn enable(name: &str, report: &Report) -> Result<(), CliError> {
+    if query("systemctl", &["is-enabled", name]).is_none() {
+        run(command("systemctl").args(["enable", name]), ADVICE)?;
+        report.created(format_args!("autostart entry for {name}"));
+    }
+    Ok(())
+}
+
+/// Enables the unit, and starts it unless it is active.
+pub(super) fn enable_now(name: &str, report: &Report) -> Result<(), CliError> {
+    enable(name, report)?;
+    run(command("systemctl").args(["start", name]), ADVICE).map(drop)
+}
