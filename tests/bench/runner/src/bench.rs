@@ -60,6 +60,8 @@ use scenario::{
 use steal::CpuTimes;
 use tail::Tail;
 
+pub(crate) use html::plots::write_plots;
+
 /// The same default as hsm-loadtest's. It is high enough that no server waits for a client.
 const DEFAULT_CONCURRENCY: u16 = 64;
 

@@ -13,6 +13,9 @@ use clap::Parser;
 struct Cli {
     #[command(flatten)]
     bench: bench::Bench,
+    /// Measure nothing, and redraw the plots of docs/performance.md from loadtest/results.
+    #[arg(long, exclusive = true)]
+    plot: bool,
     /// Run the hsm-proxy of this directory under the training load, instead of a benchmark.
     #[arg(long, value_name = "DIR", hide = true)]
     train: Option<PathBuf>,
@@ -26,6 +29,7 @@ fn main() -> ExitCode {
     xtask::error::exit_code(match &cli.train {
         Some(programs) => bench::run_training_load(programs),
         None if cli.check_training_tools => bench::check_training_tools(),
+        None if cli.plot => bench::write_plots(),
         None => cli.bench.run(),
     })
 }

@@ -1,5 +1,7 @@
 //! Renders the report as a self-contained HTML page.
 
+pub(super) mod plots;
+
 use std::fmt::Write as _;
 
 use super::results::{Comparison, Latency, Ratio, Results, ServerResults};
@@ -17,11 +19,12 @@ svg text{font:14px system-ui,sans-serif;fill:currentColor}.small{color:#57606a;f
 /// Width of the longest bar, in pixels.
 const MAX_BAR_WIDTH: f64 = 560.0;
 /// Height of a row, in pixels.
-const ROW_HEIGHT: f64 = 44.0;
+const ROW_HEIGHT: f64 = 32.0;
 /// Width of the column of names, in pixels.
 const NAME_COLUMN_WIDTH: f64 = 220.0;
 /// Width of the number after a bar, in pixels.
 const LABEL_WIDTH: f64 = 90.0;
+const WIDTH: f64 = NAME_COLUMN_WIDTH + MAX_BAR_WIDTH + LABEL_WIDTH;
 
 /// Colours for our proxy, and for the programs of a server.
 const COLOURS: [&str; 3] = ["#1f6feb", "#8957e5", "#3fb950"];
@@ -226,9 +229,8 @@ impl Chart {
     }
 
     fn svg(&self, label: &str) -> String {
-        let width = NAME_COLUMN_WIDTH + MAX_BAR_WIDTH + LABEL_WIDTH;
         format!(
-            "<svg viewBox=\"0 0 {width} {}\" width=\"100%\" role=\"img\" \
+            "<svg viewBox=\"0 0 {WIDTH} {}\" width=\"100%\" role=\"img\" \
              aria-label=\"{label}\">{}</svg>",
             self.height, self.rows
         )
