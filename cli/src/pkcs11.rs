@@ -123,17 +123,12 @@ impl Check {
             }
             return Ok(path.clone());
         }
-        let program_dir = std::env::current_exe().ok();
-        let program_dir = program_dir.as_deref().and_then(Path::parent).map(Path::to_owned);
-        let directories = program_dir.into_iter().chain(DIRECTORIES.iter().map(PathBuf::from));
-        directories.map(|directory| directory.join(LIBRARY)).find(|path| path.is_file()).ok_or_else(
-            || {
-                check_error(
-                    format!("{LIBRARY} is neither beside hsm nor in {}", DIRECTORIES.join(", ")),
-                    "install it, or name its file with --library",
-                )
-            },
-        )
+        find_library().ok_or_else(|| {
+            check_error(
+                format!("{LIBRARY} is neither beside hsm nor in {}", DIRECTORIES.join(", ")),
+                "install it, or name its file with --library",
+            )
+        })
     }
 
     /// Returns the token from `--token`, or else the first one.
@@ -164,7 +159,14 @@ impl Check {
             let Some((name, mechanism)) = signing_mechanism(session, key)? else { continue };
             let message = dummy_handshake();
             let key_description = format!("with the key {name}");
-            let signature = session.sign(&mechanism, key, &message).map_err(|error| {
+            let signature = session.sign(&mechanism, key, &message);
+            // A restricted key, such as an ACME account's, is no fault of the token.
+            if self.key.is_none()
+                && matches!(signature, Err(LibraryError::Pkcs11(RvError::MechanismInvalid, _)))
+            {
+                continue;
+            }
+            let signature = signature.map_err(|error| {
                 library_error(&format!("can't sign {key_description}"), &error, LOG_ADVICE)
             })?;
             verify(session, key, &mechanism, &message, &signature).map_err(|error| {
@@ -180,6 +182,14 @@ impl Check {
              sign",
         ))
     }
+}
+
+/// Finds the library beside this program, or where it is usually installed.
+pub(crate) fn find_library() -> Option<PathBuf> {
+    let program_dir = std::env::current_exe().ok();
+    let program_dir = program_dir.as_deref().and_then(Path::parent).map(Path::to_owned);
+    let directories = program_dir.into_iter().chain(DIRECTORIES.iter().map(PathBuf::from));
+    directories.map(|directory| directory.join(LIBRARY)).find(|path| path.is_file())
 }
 
 const SETTINGS_ADVICE: &str =

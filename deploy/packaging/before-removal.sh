@@ -3,7 +3,7 @@
 for unit in $units; do
     if [ -d /run/systemd/system ]; then
         case $unit in
-            *@.service) systemctl stop "${unit%.service}*.service" || true ;;
+            *@.*) systemctl stop "${unit%.*}*.${unit##*.}" || true ;;
             *) systemctl stop "$unit" || true ;;
         esac
     fi

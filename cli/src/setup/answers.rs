@@ -1,6 +1,6 @@
 //! Parses and validates the answers file.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use hsm_certs::{DnsName, ServerNames};
@@ -10,6 +10,7 @@ use toml::{Table, Value};
 
 use super::files;
 use super::nginx::Import;
+use super::web_server::ServerKind;
 use crate::error::CliError;
 
 /// The file in which interactive answers are saved for the next run.
@@ -40,6 +41,8 @@ pub(super) struct Answers {
     /// The upstream, which the proxy validates. Empty with an import.
     pub(super) to: String,
     pub(super) source: Source,
+    /// The server that keeps the public ports, while the proxy only orders its certificate.
+    pub(super) web_server: Option<ServerKind>,
     pub(super) admin: UserName,
     pub(super) admin_password_file: Option<PathBuf>,
     pub(super) listen: Option<Vec<SocketAddr>>,
@@ -82,7 +85,7 @@ impl Answers {
             problem: problem.to_owned(),
             advice: Some(advice(path)),
         };
-        let parsed: AnswersFile = files::read_toml(path).map_err(|error| match error {
+        let mut parsed: AnswersFile = files::read_toml(path).map_err(|error| match error {
             CliError::Content { problem, .. } => invalid(&problem),
             other => other,
         })?;
@@ -101,6 +104,17 @@ impl Answers {
             let other = if parsed.nginx.is_some() { "`nginx`" } else { "this `certificate`" };
             return Err(invalid(&format!("`{key}` can't be combined with {other}")));
         }
+        if parsed.web_server.is_some() {
+            let loopback = |port: u16| vec![SocketAddr::from((Ipv4Addr::LOCALHOST, port))];
+            parsed.listen.get_or_insert_with(|| loopback(8443));
+            parsed.redirect_listen.get_or_insert_with(|| loopback(8080));
+            let acme = parsed.acme.get_or_insert_default();
+            if acme.contains_key("state-dir") {
+                return Err(invalid("`state-dir` can't be combined with `web-server`"));
+            }
+            acme.entry("challenge").or_insert("http-01".into());
+            acme.entry("renew-key").or_insert(false.into());
+        }
         let terms = parsed.acme.as_ref().and_then(|acme| acme.get("terms-agreed"));
         let lacks_terms =
             parsed.certificate == Some(SourceName::Acme) && terms != Some(&Value::Boolean(true));
@@ -109,6 +123,7 @@ impl Answers {
             hosts,
             to,
             source,
+            web_server: parsed.web_server,
             admin,
             admin_password_file: parsed.admin_password_file.map(resolve),
             listen: parsed.listen,
@@ -256,6 +271,7 @@ struct AnswersFile {
     #[serde(alias = "cert")]
     certificate: Option<SourceName>,
     nginx: Option<PathBuf>,
+    web_server: Option<ServerKind>,
     admin: Option<String>,
     admin_password_file: Option<PathBuf>,
     ca_password_file: Option<PathBuf>,
@@ -271,6 +287,7 @@ impl AnswersFile {
     fn conflicting_key(&self) -> Option<&'static str> {
         let keys = [
             ("acme", self.acme.is_some(), SourceName::Acme),
+            ("web-server", self.web_server.is_some(), SourceName::Acme),
             ("ca-password-file", self.ca_password_file.is_some(), SourceName::OwnCa),
             ("certificate-file", self.certificate_file.is_some(), SourceName::Files),
             ("key-file", self.key_file.is_some(), SourceName::Files),
@@ -278,6 +295,7 @@ impl AnswersFile {
         let site_keys = [
             ("host", self.host.is_some()),
             ("to", self.to.is_some()),
+            ("web-server", self.web_server.is_some()),
             ("certificate", self.certificate.is_some_and(|it| it != SourceName::Acme)),
         ];
         let is_import = self.nginx.is_some();
@@ -353,6 +371,9 @@ mod tests {
             (format!("{GOOD}listen = []"), "needs an address"),
             (format!("{GOOD}key-file = 'k'"), "`key-file` can't be combined with"),
             (format!("{GOOD}nginx = 'n'"), "`host` can't be combined with `nginx`"),
+            (format!("{GOOD}web-server = 'nginx'"), "`web-server` can't be combined with"),
+            (format!("{GOOD}web-server = 'httpd'"), "apache2"),
+            ("web-server = 'nginx'\nacme.state-dir = '/a'".to_owned(), "`state-dir` can't be"),
             (format!("{GOOD}admin = 'a b'"), "`admin`: a user name"),
             (GOOD.replace("*.", "../"), "not a valid DNS name"),
             (GOOD.replace("'*.Example.org'", "[]"), "1 to 100 names"),

@@ -15,7 +15,7 @@ use super::answers::{Answers, CA_USER, DEFAULT_ADMIN, Source};
 use super::link::Link;
 use super::report::Report;
 use super::trust::Kind;
-use super::{engines, files};
+use super::{engines, files, web_server};
 use crate::account::Account;
 use crate::connection::list_users;
 use crate::error::CliError;
@@ -55,7 +55,7 @@ impl Cluster<'_> {
         };
         self.as_password_user(&admin, password, |session| {
             let users = list(session)?;
-            self.ensure_proxy_user(session, &users)?;
+            self.ensure_proxy_user(session, &users, answers)?;
             self.bind_device(session)?;
             let Some(ca) = ca.filter(|ca| users.iter().all(|user| user.name != ca.name)) else {
                 return Ok(None);
@@ -251,10 +251,20 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    fn ensure_proxy_user(&self, admin: &Session, users: &[UserInfo]) -> Result<(), CliError> {
+    fn ensure_proxy_user(
+        &self,
+        admin: &Session,
+        users: &[UserInfo],
+        answers: &Answers,
+    ) -> Result<(), CliError> {
         let name = self.proxy_user;
         let uid = self.proxy_account.uid;
         match users.iter().find(|user| user.name == *name) {
+            None if answers.web_server.is_some() => {
+                let file = Some(Path::new(web_server::PASSWORD_FILE));
+                let user = PasswordUser { name: name.clone(), file, setting: "web-server" };
+                self.create(admin, name, Some(user.new_password(self.report)?), Some(uid))
+            }
             None => self.create(admin, name, None, Some(uid)),
             Some(user) if user.peer_uid == Some(uid) => Ok(()),
             Some(_) => Err(CliError::setup(

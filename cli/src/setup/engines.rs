@@ -33,6 +33,8 @@ const MAX_AUDIT_MIB: u64 = 10_240;
 /// Requirements for the engines' configuration.
 pub(super) struct Requirements<'a> {
     pub(super) proxy: &'a Account,
+    /// The workers of another server that uses the proxy's keys.
+    pub(super) web_server: Option<&'a Account>,
     /// The link of the device that setup configures.
     pub(super) link: Option<&'a Link>,
     pub(super) unseal: Option<AutoUnseal>,
@@ -318,11 +320,17 @@ impl Settings {
 
     /// Returns the lines that are missing for the engines to start and to accept the proxy.
     fn missing_lines(&self, requirements: &Requirements<'_>) -> String {
-        let Requirements { proxy, unseal, .. } = requirements;
+        let Requirements { proxy, web_server, unseal, .. } = requirements;
         let mut lines = String::new();
-        if !self.allow_uids.contains(&proxy.uid) {
-            let uids = [&self.allow_uids[..], &[proxy.uid]].concat();
-            lines += &format!("allow-uids = {uids:?} # {} is {}\n", proxy.uid, proxy.name);
+        let (new_uids, names): (Vec<_>, Vec<_>) = std::iter::once(proxy)
+            .chain(web_server)
+            .filter(|account| !self.allow_uids.contains(&account.uid))
+            .map(|Account { uid, name, .. }| (*uid, format!("{uid} is {name}")))
+            .unzip();
+        if !new_uids.is_empty() {
+            let uids = [&self.allow_uids[..], &new_uids[..]].concat();
+            let note = if self.allow_uids.is_empty() { "" } else { "; replaces the old line" };
+            lines += &format!("allow-uids = {uids:?} # {}{note}\n", names.join(", "));
         }
         if self.socket_access != "group" {
             lines += "socket-access = \"group\"\n";

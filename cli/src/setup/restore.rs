@@ -63,7 +63,13 @@ impl Restore<'_> {
         let proxy_account = Account::ensure("hsm-proxy", Some(&engine_account), report)?;
         let engine_service = Service::engine(engine_program, &engine_account);
         let proxy_service = Service::proxy(proxy_program, &proxy_account);
-        let requirements = Requirements { proxy: &proxy_account, link: None, unseal, recovery_dir };
+        let requirements = Requirements {
+            proxy: &proxy_account,
+            web_server: None,
+            link: None,
+            unseal,
+            recovery_dir,
+        };
         let start = || {
             let mut engines = engines::start(&engine_service, &requirements, timeout, report)?;
             check_not_another_cluster(&mut engines, &manifest)?;

@@ -33,6 +33,8 @@ pub(super) const ALL: &[Package] = &[
             "hsm-proxy.service",
             "hsm-acme-dns.socket",
             "hsm-acme-dns@.service",
+            "hsm-certificate@.path",
+            "hsm-certificate@.service",
         ],
         configuration: &["hsm-proxy"],
         samples: &[
@@ -147,7 +149,10 @@ mod tests {
         let mut units: Vec<_> =
             ALL.iter().flat_map(|package| package.units).map(PathBuf::from).collect();
         units.sort();
-        assert_eq!(units, files::list_recursively(&source("docs/systemd")).unwrap());
+        let mut shipped = files::list_recursively(&source("docs/systemd")).unwrap();
+        // Drop-ins are for the units of other packages, and come with the manual.
+        shipped.retain(|path| !path.starts_with("drop-ins"));
+        assert_eq!(units, shipped);
         assert_eq!(crates().collect::<BTreeSet<_>>(), crate::release::PACKAGES.into());
         // Samples are installed under their file names.
         for Package { name, samples, .. } in ALL {

@@ -37,11 +37,11 @@ fn sign_csr(machine: &hsm_e2e::Machine, request: &str, certificate: &str) {
     machine.run(&issue).success();
 }
 
-/// Installs a service's Debian unit on the machine. `directories` are commands that create what it
+/// Installs and enables a service's Debian unit. `directories` are commands that create what it
 /// needs below `/run`, `/var` and `/root`.
 fn install(machine: &hsm_e2e::Machine, service: &str, directories: &str) {
     // The machine has no system log.
     let unit = format!("/system/{service}.service");
     let copy = format!("sed /dev.log/d /lib/systemd{unit} > /etc/systemd{unit}");
-    machine.run(&format!("{copy} && {directories} && systemctl daemon-reload")).success();
+    machine.run(&format!("{copy} && {directories} && systemctl enable {service}")).success();
 }

@@ -1,11 +1,11 @@
 //! 389 Directory Server, with attribute encryption under a key in the engines.
 
-use hsm_e2e::{Machine, tool};
+use hsm_e2e::{Machine, tool, wait};
 
 use super::{DOC_PAGES, create_ca, sign_csr};
 
 /// Creates an instance in the way that Debian's package does.
-const INSTANCE: &str = "ln -s /lib/systemd/system/dirsrv@.service \
+const INSTANCE: &str = "cp /lib/systemd/system/dirsrv@.service \
                         /lib/systemd/system/dirsrv.target /etc/systemd/system/ && install -d -o \
                         dirsrv /var/lib/dirsrv /var/log/dirsrv /run/dirsrv && systemctl \
                         daemon-reload && printf '[general]\\nfull_machine_name = localhost\\n\
@@ -24,12 +24,16 @@ fn attributes_are_encrypted_and_read_again_after_a_restart() {
     tool::require_all(["ns-slapd", "ldapadd", "modutil", "curl", "openssl"]);
     let machine = Machine::with_pkcs11_library();
     machine.run(INSTANCE).success();
+    machine.run("systemctl is-enabled dirsrv@main").success();
     machine.follow_doc_section(&DOC_PAGES, "## 389 Directory Server", &[]);
     create_ca(&machine);
     sign_csr(&machine, "ldap.csr", "ldap.pem");
     machine.follow_doc_section(&DOC_PAGES, "### Encrypted attributes", &[]);
     machine.run(ENTRY).success();
-    machine.run("systemctl restart dirsrv@main").success();
+    machine.reboot_with_late_unseal();
+    wait::eventually("the server has started", || {
+        machine.run("systemctl is-active dirsrv@main").code == Some(0)
+    });
 
     let read = "ldapsearch -Q -Y EXTERNAL -H ldapi://%2frun%2fdirsrv%2fslapd-main.socket -LLL -b \
                 dc=example,dc=org cn=Ann telephoneNumber";

@@ -30,6 +30,8 @@ fn knot_signs_a_zone_and_rolls_its_key_over() {
         machine.run(&format!("kzonecheck -d on -o example.org {file}")).success();
     };
     await_signed(2);
+    machine.reboot_with_late_unseal();
+    await_signed(2);
     machine.run("knotc zone-key-rollover example.org zsk").success();
     await_signed(3);
     let keys = machine.run("runuser -u knot -- hsm --user knot --peer key list").success();

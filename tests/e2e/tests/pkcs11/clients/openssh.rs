@@ -13,6 +13,7 @@ fn openssh_certifies_users_and_logs_them_in() {
     let machine = Machine::with_pkcs11_library();
     install(&machine, "ssh", "chmod 700 /root && mkdir -m 700 /root/.ssh && ssh-keygen -A");
     machine.follow_doc_section(&DOC_PAGES, "## OpenSSH", &[]);
+    machine.reboot();
     let login = |options: &str| {
         // No password is typed.
         let output =

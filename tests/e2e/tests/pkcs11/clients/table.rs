@@ -10,7 +10,7 @@ fn each_listed_program_has_a_tested_recipe() {
     let tests: String =
         files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect();
     // The recipe for renewals needs systemd.
-    let tests = tests + include_str!("../../deploy/acme.rs");
+    let tests = tests + include_str!("../../deploy/web_servers.rs");
     let mut sections = DOC_PAGES[0].split("\n## ");
     let links: Vec<_> = sections.next().unwrap().split('[').skip(1).collect();
     assert!(!links.is_empty(), "the introduction lists no programs");

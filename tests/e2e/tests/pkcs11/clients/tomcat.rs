@@ -12,7 +12,7 @@ const SERVICE: &str = "ln -s /lib/systemd/system/tomcat10.service /etc/systemd/s
                        && ln -s /etc/tomcat10 /var/lib/tomcat10/conf \
                        && ln -s /var/log/tomcat10 /var/lib/tomcat10/logs \
                        && ln -s /var/cache/tomcat10 /var/lib/tomcat10/work \
-                       && systemctl daemon-reload";
+                       && systemctl enable tomcat10";
 
 /// A second port, whose key is not restricted to TLS handshakes.
 const UNRESTRICTED_CONNECTOR: &str = "</Connector>
@@ -50,6 +50,8 @@ fn tomcat_serves_with_a_tls_only_key_and_with_an_unrestricted_key() {
         "### With the certificate",
         &[("</Connector>", UNRESTRICTED_CONNECTOR)],
     );
+    // Tomcat would start without its connectors, and never retry them.
+    machine.reboot_with_late_unseal();
     let page = |port: u16, version: &str| {
         machine.run(&format!(
             "curl --silent --show-error --max-time 30 --cacert ca.pem --tlsv{version} --tls-max \

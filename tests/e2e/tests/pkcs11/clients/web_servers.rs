@@ -21,6 +21,14 @@ fn generate_signing_key(machine: &Machine) {
     sign_csr(machine, "site.csr", "/etc/ssl/site.pem");
 }
 
+/// Reboots, and waits until the server completes handshakes.
+fn reboot(machine: &Machine) {
+    machine.reboot();
+    machine.await_engines();
+    let handshake = format!("target/shipped/hsm-loadtest handshakes --count 1 {LOAD}");
+    wait::eventually("the server has started", || machine.run(&handshake).code == Some(0));
+}
+
 /// No handshake may fail while engines are killed.
 #[track_caller]
 fn kill_engines(machine: &Machine) {
@@ -124,6 +132,7 @@ fn web_servers_lose_no_handshake() {
 fn nginx(machine: &Machine) {
     install(machine, "nginx", "mkdir -p /var/log/nginx /var/lib/nginx");
     machine.follow_doc_section(&DOC_PAGES, "### nginx", &[]);
+    reboot(machine);
     kill_engines_and_worker(machine, "nginx");
     reload(machine, "nginx");
     assert_bound_to_tls(machine);
@@ -137,12 +146,13 @@ fn nginx(machine: &Machine) {
     machine.run(by_engine).success();
     kill_engines_and_worker(machine, "nginx");
     reload(machine, "nginx");
-    machine.run("systemctl stop nginx").success();
+    machine.run("systemctl disable --now nginx").success();
 }
 
 fn apache(machine: &Machine) {
     install(machine, "apache2", "mkdir /var/log/apache2");
     machine.follow_doc_section(&DOC_PAGES, "### Apache", &[]);
+    reboot(machine);
     kill_engines_and_worker(machine, "apache2");
     reload(machine, "apache2");
 
@@ -154,7 +164,7 @@ fn apache(machine: &Machine) {
     machine.run(by_engine).success();
     kill_engines_and_worker(machine, "apache2");
     reload(machine, "apache2");
-    machine.run("systemctl stop apache2").success();
+    machine.run("systemctl disable --now apache2").success();
 }
 
 fn haproxy(machine: &Machine) {
@@ -164,6 +174,7 @@ fn haproxy(machine: &Machine) {
     let preload = format!("echo LD_PRELOAD={} >> /etc/default/haproxy", jemalloc.display());
     machine.run(&preload).success();
     machine.follow_doc_section(&DOC_PAGES, "### HAProxy", &[]);
+    reboot(machine);
     machine.run("grep -q jemalloc /proc/$(systemctl show -P MainPID haproxy)/maps").success();
     kill_engines(machine);
     load(machine, "handshakes --count 50 --tls 1.2");
