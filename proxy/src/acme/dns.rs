@@ -4,10 +4,12 @@
 mod caa;
 mod diagnosis;
 mod helper;
+mod lexicon;
 #[cfg(test)]
 pub(super) mod mock;
 mod program;
 mod query;
+mod queue;
 mod update;
 
 use std::sync::Arc;
@@ -27,6 +29,7 @@ pub(super) use diagnosis::update_method_warning;
 pub(crate) use helper::DnsHelper;
 pub(super) use helper::exposed_token;
 use query::{Canonical, Resolvers, Server, Zone};
+use queue::ZoneGuard;
 
 /// The interval between queries to a name server that lacks the record.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,6 +41,10 @@ const FIREWALL_ADVICE: &str =
 /// Advice for when `dns-name-servers` lists a resolver. Messages put the server's name before it.
 const RESOLVER_ADVICE: &str = "is a resolver, which may cache the record's absence: set \
                                acme.dns-delay and acme.dns-follow-cname = false";
+
+/// Advice for when the resolvers may have named the servers of an internal copy of the zone.
+const SPLIT_HORIZON_ADVICE: &str =
+    "with split-horizon DNS, set acme.dns-resolvers to public resolvers";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
@@ -136,6 +143,9 @@ impl Published {
                     Some(error) => {
                         format!("{server} does not answer ({error}) for {name}; {FIREWALL_ADVICE}")
                     }
+                    None if record.settings.dns_name_servers.is_empty() => {
+                        format!("{server} lacks the record for {name}; {SPLIT_HORIZON_ADVICE}")
+                    }
                     None if resolvers.contains(server) => {
                         format!("{server} lacks the record for {name}; it {RESOLVER_ADVICE}")
                     }
@@ -208,20 +218,33 @@ impl Record {
         Ok(servers)
     }
 
+    /// Returns the zone's name, or the last two labels if the resolvers can't be asked.
+    async fn zone_to_lock(&self) -> String {
+        if self.settings.dns_follow_cname
+            && let Ok(zone) = self.zone().await
+        {
+            return zone.name.to_string();
+        }
+        let name = self.name.as_str();
+        name.rmatch_indices('.').nth(1).map_or(name, |(dot, _)| &name[dot + 1..]).to_owned()
+    }
+
     async fn change(&self, action: Action) -> Result<(), AcmeError> {
-        if let Some(socket) = self.settings.dns_socket() {
-            return helper::request(socket, action, &self.name, &self.value).await;
-        }
-        match self.settings.dns_program.clone() {
-            Some(path) => {
-                let name = self.name.clone();
-                let value = self.value.clone();
-                let (_guard, is_active) = program::cancel_on_drop();
-                on_blocking_thread(move || program::run(&path, action, &name, &value, is_active))
-                    .await
+        let Some(path) = self.settings.dns_program.clone() else {
+            return update::send(self, action).await;
+        };
+        let zone = ZoneGuard::acquire(&path, &self.zone_to_lock().await).await?;
+        let Self { settings, name, value, .. } = self.clone();
+        let (_guard, is_active) = program::cancel_on_drop();
+        // The task keeps the zone locked until the change ends, even if the order is cancelled.
+        let task = tokio::spawn(async move {
+            let _zone = zone;
+            if let Some(socket) = settings.dns_socket() {
+                return helper::request(socket, action, &name, &value).await;
             }
-            None => update::send(self, action).await,
-        }
+            on_blocking_thread(move || program::run(&path, action, &name, &value, is_active)).await
+        });
+        task.await.map_err(|error| AcmeError::Dns(error.to_string()))?
     }
 
     async fn remove(self) {

@@ -10,7 +10,9 @@ use rustix::fs::{Access, access};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::{Action, FIREWALL_ADVICE, RESOLVER_ADVICE, Record, helper, update};
+use super::{
+    Action, FIREWALL_ADVICE, RESOLVER_ADVICE, Record, SPLIT_HORIZON_ADVICE, helper, update,
+};
 use crate::acme::block_on;
 use crate::acme::error::AcmeError;
 use crate::config::{AcmeSettings, ChallengeKind, Config, HostPattern};
@@ -133,7 +135,11 @@ async fn test(
         let may_cache_absence = settings.dns_follow_cname || settings.dns_delay.is_zero();
         match server.has_txt(&name, UNUSED_VALUE).await {
             Ok(_) if may_cache_absence && record.resolvers.contains(&server) => {
-                return Err(AcmeError::Dns(format!("{server} {RESOLVER_ADVICE}")));
+                return Err(AcmeError::Dns(if settings.dns_name_servers.is_empty() {
+                    format!("the name server {server} is also the resolver; {SPLIT_HORIZON_ADVICE}")
+                } else {
+                    format!("{server} {RESOLVER_ADVICE}")
+                }));
             }
             Ok(_) => return Ok(()),
             Err(error) => {

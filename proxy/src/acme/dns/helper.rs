@@ -1,22 +1,25 @@
 //! `hsm-proxy acme dns-helper`, which has the DNS provider's credentials, and its client.
 //!
-//! A connection carries one line with the arguments of a hook. The reply is `ok`, or the reason
-//! for a failure. The helper does not trust the proxy.
+//! A connection carries one line: the arguments of a hook, or `check`. The reply is `ok`, or the
+//! reason for a failure. The helper does not trust the proxy.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
-use std::time::Duration;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use hsm_certs::DnsName;
 use keycore_service::log::print_error;
+use rustix::fs::{Access, access};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::{Action, program};
+use super::{Action, lexicon, program};
 use crate::acme::error::AcmeError;
 use crate::challenges::is_token;
 use crate::config::HostPattern;
@@ -32,6 +35,10 @@ const VALUE_LEN: usize = 43;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long the result of a check is reused. Each site asks, and starting lexicon is expensive.
+const CHECK_LIFETIME: Duration = Duration::from_secs(3);
+
+const CHECK: &[u8] = b"check\n";
 const SUCCESS: &str = "ok";
 const LOG_ADVICE: &str = "see journalctl -u 'hsm-acme-dns@*'";
 
@@ -72,6 +79,8 @@ enum HelperError {
     /// The provider's message is only logged, because it may quote the credentials.
     #[error("the change failed; {LOG_ADVICE}")]
     Failed,
+    #[error("{0} is missing or unusable; {LOG_ADVICE}, and docs/acme.md for its installation")]
+    Unusable(String),
 }
 
 impl DnsHelper {
@@ -83,17 +92,38 @@ impl DnsHelper {
         })?;
         let mut line = Vec::new();
         BufReader::new((&stream).take(MAX_LINE_LEN)).read_until(b'\n', &mut line)?;
-        // A test of the socket only connects.
+        // An older proxy only connects to test the socket.
         if line.is_empty() {
             return Ok(ExitCode::SUCCESS);
         }
-        match self.authorize(&String::from_utf8_lossy(&line)).and_then(|it| self.apply(&it)) {
+        let outcome = if line == CHECK {
+            self.check()
+        } else {
+            self.authorize(&String::from_utf8_lossy(&line)).and_then(|it| self.apply(&it))
+        };
+        match outcome {
             Ok(()) => writeln!(stream, "{SUCCESS}").map(|()| ExitCode::SUCCESS),
             Err(error) => {
                 print_error(format_args!("hsm-proxy: {error}"));
                 writeln!(stream, "{error}").map(|()| ExitCode::FAILURE)
             }
         }
+    }
+
+    fn check(&self) -> Result<(), HelperError> {
+        let provider = self.lexicon.as_deref().unwrap_or_default();
+        let (tool, outcome) = match &self.program {
+            // A bare name is looked up in PATH.
+            Some(path) if path.is_relative() => return Ok(()),
+            Some(path) => {
+                (path.display().to_string(), access(path, Access::EXEC_OK).map_err(Into::into))
+            }
+            None => (format!("lexicon {provider}"), lexicon::check(provider)),
+        };
+        outcome.map_err(|error| {
+            print_error(format_args!("{tool}: {error}"));
+            HelperError::Unusable(tool)
+        })
     }
 
     fn authorize<'a>(&self, line: &'a str) -> Result<Change<'a>, HelperError> {
@@ -146,7 +176,11 @@ impl DnsHelper {
                 command.args(zone.map(|zone| format!("--delegated={zone}")));
                 command.args(&self.lexicon).args([verb, domain, "TXT"]);
                 command.args([format!("--name={record}."), format!("--content={value}")]);
-                program::run_to_completion(command, program::TIMEOUT, || true)
+                lexicon::change(&mut command)
+                    .and_then(|()| match self.lexicon.as_deref() {
+                        Some("ddns") => lexicon::confirm_ddns(*action, record, value),
+                        _ => Ok(()),
+                    })
                     .map_err(|error| AcmeError::Dns(format!("lexicon {verb}: {error}")))
             }
         };
@@ -173,17 +207,43 @@ pub(super) async fn request(
     };
     // Any failure leaves the reply empty.
     let _ = timeout(program::TIMEOUT + READ_TIMEOUT, exchange).await;
-    match reply.trim_end() {
-        SUCCESS => Ok(()),
-        "" => Err(AcmeError::Dns(format!("the DNS helper did not answer; {LOG_ADVICE}"))),
-        reason => Err(AcmeError::Dns(format!("the DNS helper: {reason}"))),
-    }
+    failure(&reply).map_or(Ok(()), |reason| Err(AcmeError::Dns(reason)))
 }
 
-/// Returns a warning if the helper can't be reached.
+/// Returns a warning if the helper does not start, or can't run its tool. Blocks.
 pub(super) fn warning(socket: &Path) -> Option<String> {
-    let problem = UnixStream::connect(socket).err().map(|error| unreachable(socket, &error));
-    problem.map(|problem| format!("acme.dns-program: {problem}"))
+    static RESULTS: Mutex<BTreeMap<PathBuf, (Option<String>, Instant)>> =
+        Mutex::new(BTreeMap::new());
+    let check = || {
+        let mut stream = match UnixStream::connect(socket) {
+            Ok(stream) => stream,
+            Err(error) => return Some(unreachable(socket, &error)),
+        };
+        let mut reply = String::new();
+        // Any failure leaves the reply empty.
+        let _ = stream.set_read_timeout(Some(READ_TIMEOUT)).and_then(|()| stream.write_all(CHECK));
+        let _ = stream.take(MAX_LINE_LEN).read_to_string(&mut reply);
+        failure(&reply)
+    };
+    let mut results = RESULTS.lock().unwrap_or_else(PoisonError::into_inner);
+    results.retain(|_, (_, checked)| checked.elapsed() < CHECK_LIFETIME);
+    let (problem, _) =
+        results.entry(socket.to_owned()).or_insert_with(|| (check(), Instant::now()));
+    problem.as_ref().map(|problem| format!("acme.dns-program: {problem}"))
+}
+
+/// Describes the failure that the helper's reply reports.
+fn failure(reply: &str) -> Option<String> {
+    Some(match reply.trim_end() {
+        SUCCESS => return None,
+        "" if !Path::new(ENVIRONMENT_FILE).exists() => {
+            format!(
+                "the DNS helper did not answer, and {ENVIRONMENT_FILE} is missing; {LOG_ADVICE}"
+            )
+        }
+        "" => format!("the DNS helper did not answer; {LOG_ADVICE}"),
+        reason => format!("the DNS helper: {reason}"),
+    })
 }
 
 /// Describes credentials of the shipped unit to which a user other than root has access.

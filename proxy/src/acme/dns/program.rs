@@ -1,15 +1,18 @@
 //! Changes a record by running the operator's program, which calls the DNS provider's API.
 
+use std::cmp::Reverse;
+use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hsm_certs::DnsName;
+use percent_encoding::percent_decode_str;
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 use rustix::process::{Pid, Signal, kill_process_group};
 
@@ -21,6 +24,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Number of bytes from the end of the program's stderr to include in the error message.
 const STDERR_TAIL_LEN: usize = 200;
+
+/// Number of bytes from the end of the program's output that are kept.
+const MAX_OUTPUT_LEN: usize = 32 * 1024;
+
+/// Shorter values in the environment are not treated as credentials, nor are these variables.
+const MIN_SECRET_LEN: usize = 6;
+const PUBLIC_VARIABLES: [&str; 5] = ["ARGUMENTS", "HOME", "PATH", "PWD", "SHELL"];
+
+/// The output streams to collect.
+#[derive(Clone, Copy)]
+pub(super) enum Capture {
+    Stderr,
+    Both,
+}
 
 /// Returns a guard, and a function that returns true until the guard is dropped.
 pub(super) fn cancel_on_drop() -> (Arc<()>, impl Fn() -> bool + Send) {
@@ -45,15 +62,34 @@ pub(super) fn run(
         .map_err(|error| AcmeError::Dns(format!("dns-program {verb}: {error}")))
 }
 
-pub(super) fn run_to_completion(
+fn run_to_completion(
     mut command: Command,
     timeout: Duration,
     is_active: impl Fn() -> bool,
 ) -> io::Result<()> {
+    let (status, stderr) = capture(&mut command, Capture::Stderr, timeout, is_active)?;
+    if status.success() {
+        return Ok(());
+    }
+    let start = stderr.ceil_char_boundary(stderr.len().saturating_sub(STDERR_TAIL_LEN));
+    Err(io::Error::other(format!("{status}: {}", stderr[start..].trim())))
+}
+
+/// Runs a program, and returns the end of its output, without the environment's credentials.
+pub(super) fn capture(
+    command: &mut Command,
+    streams: Capture,
+    timeout: Duration,
+    is_active: impl Fn() -> bool,
+) -> io::Result<(ExitStatus, String)> {
     let started = Instant::now();
     // Not a pipe, because a background process that the program starts would keep it open.
-    let stderr_file = File::from(memfd_create("dns-program", MemfdFlags::CLOEXEC)?);
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr_file.try_clone()?);
+    let output = File::from(memfd_create("dns-program", MemfdFlags::CLOEXEC)?);
+    let stdout = match streams {
+        Capture::Stderr => Stdio::null(),
+        Capture::Both => output.try_clone()?.into(),
+    };
+    command.stdin(Stdio::null()).stdout(stdout).stderr(output.try_clone()?);
     let mut child = command.process_group(0).spawn()?;
     let status = loop {
         if let Some(status) = child.try_wait()? {
@@ -69,23 +105,40 @@ pub(super) fn run_to_completion(
                 format!("it was killed after the timeout of {timeout:?}")
             }));
         }
-        discard_all_but_tail(&stderr_file);
+        discard_all_but_tail(&output);
         std::thread::sleep(POLL_INTERVAL);
     };
-    if status.success() {
-        return Ok(());
+    let mut tail = vec![0; MAX_OUTPUT_LEN];
+    let start = output.metadata()?.len().saturating_sub(MAX_OUTPUT_LEN as u64);
+    let length = output.read_at(&mut tail, start)?;
+    let text = String::from_utf8_lossy(&tail[..length]);
+    // A truncated first word may be the end of a credential.
+    let text = text.trim_start_matches(|it: char| start > 0 && !it.is_whitespace());
+    Ok((status, redact(text, std::env::vars_os())))
+}
+
+/// Replaces the values of `variables` with their names, also where a URL encodes them.
+fn redact(text: &str, variables: impl Iterator<Item = (OsString, OsString)>) -> String {
+    let mut secrets = Vec::new();
+    for (name, value) in variables.filter(|it| !PUBLIC_VARIABLES.iter().any(|name| it.0 == *name)) {
+        let value = value.to_string_lossy();
+        // A value may have several parts, such as ID:SECRET.
+        let parts = value.split([':', ',', '\n']).chain([&*value]).map(str::trim);
+        let forms = parts.flat_map(|part| [part.to_owned(), part.replace(' ', "+")]);
+        secrets.extend(forms.map(|form| (form, format!("${}", name.display()))));
     }
-    let mut tail = [0; STDERR_TAIL_LEN];
-    let length = stderr_file
-        .read_at(&mut tail, stderr_file.metadata()?.len().saturating_sub(STDERR_TAIL_LEN as u64))?;
-    let stderr = String::from_utf8_lossy(&tail[..length]);
-    Err(io::Error::other(format!("{status}: {}", stderr.trim())))
+    secrets.retain(|(secret, _)| secret.len() >= MIN_SECRET_LEN);
+    secrets.sort_by_key(|(secret, _)| Reverse(secret.len()));
+    let replace = |text: &str| {
+        secrets.iter().fold(text.to_owned(), |text, (secret, name)| text.replace(secret, name))
+    };
+    replace(&percent_decode_str(&replace(text)).decode_utf8_lossy())
 }
 
 /// Frees the memory of output that is never read, since a program may write without end.
 fn discard_all_but_tail(output: &File) {
     let length = output.metadata().map_or(0, |metadata| metadata.len());
-    if let Some(unread @ 1..) = length.checked_sub(STDERR_TAIL_LEN as u64) {
+    if let Some(unread @ 1..) = length.checked_sub(MAX_OUTPUT_LEN as u64) {
         // A failure only costs memory.
         let _ =
             fallocate(output, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, unread);
@@ -95,6 +148,24 @@ fn discard_all_but_tail(output: &File) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn credentials_from_the_environment_are_redacted() {
+        let variables = [
+            ("ID", "abcdef"),
+            ("TOKEN", "abcdef123456"),
+            ("PASSWORD", "a b/%41+é"),
+            ("TSIG", "hmac:name:c2VjcmV0=="),
+            ("RETRIES", "3"),
+            ("ARGUMENTS", "example.org"),
+        ];
+        let text = "403 example.org abcdef123456 a b/%41+é ?p=a+b%2F%2541%2B%C3%A9 'c2VjcmV0=='";
+        let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into()));
+        assert_eq!(
+            redact(text, variables),
+            "403 example.org $TOKEN $PASSWORD ?p=$PASSWORD '$TSIG'"
+        );
+    }
 
     #[test]
     fn the_output_of_a_running_program_does_not_accumulate() {

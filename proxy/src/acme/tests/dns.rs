@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use simple_dns::TYPE;
 
 use super::fixture::Fixture;
+use crate::acme::dns::Published;
 use crate::acme::dns::mock::{self, MockRecord};
 use crate::acme::dns_warnings;
 use crate::config::{ChallengeKind, Config, NameServer};
@@ -79,6 +80,32 @@ async fn sequential_orders_of_two_sites_do_not_overlap() {
     let log = hook_log(directory.path());
     let verbs: Vec<_> = log.iter().map(|line| &line[..7]).collect();
     assert_eq!(verbs, ["present", "cleanup"].repeat(4));
+}
+
+#[tokio::test]
+async fn changes_to_a_zone_do_not_overlap_and_other_zones_do_not_wait() {
+    let directory = tempfile::tempdir().unwrap();
+    // The first change to a.co.uk hangs until b.co.uk has changed. An overlapping one fails.
+    let script = r#"case $2 in
+        *.b.co.uk.) touch "$0.b" ;;
+        *) mkdir "$0.a" && until [ -e "$0.b" ]; do sleep 0.05; done && rmdir "$0.a" ;;
+    esac"#;
+    let resolver = mock::start(|name, _| {
+        vec![MockRecord::Zone(if name.ends_with("a.co.uk") { "a.co.uk" } else { "b.co.uk" })]
+    });
+    let fixture = fixture(hook(directory.path(), script), resolver.await).await;
+    let client = &fixture.client;
+    let change = async |name| {
+        Published::add(&client.settings, &client.keys, name, [0; 32]).await.unwrap().remove().await;
+    };
+    let other_zone = async {
+        while !directory.path().join("hook.a").exists() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        change("b.co.uk").await;
+    };
+    tokio::join!(change("a.co.uk"), change("x.a.co.uk"), change("y.z.a.co.uk"), other_zone);
+    assert_eq!(hook_log(directory.path())[1], "present b.co.uk.");
 }
 
 #[tokio::test]
