@@ -41,7 +41,11 @@ fn follow_prints_new_records_and_exits_on_sigint() {
 }
 
 fn append(dir: &Path, count: usize) {
-    let (chain, sink, _) = file::open(dir, 0).unwrap();
+    append_to(dir, 0, count);
+}
+
+fn append_to(dir: &Path, replica: u16, count: usize) {
+    let (chain, sink, _) = file::open(dir, replica).unwrap();
     let mut log = Log::new(chain, Box::new(sink));
     for _ in 0..count {
         log.append(&Entry::by_engine(1, "Event", Subject::None, "")).unwrap();
@@ -120,4 +124,6 @@ fn a_cursor_file_advances_up_to_an_unreadable_segment() {
     fs::create_dir(dir.join(format!("engine-0/{:020}.log", 3))).unwrap();
     assert_eq!(printed(dir, "cursor", "/sequence"), (66, json!([1, 2])));
     assert_eq!(printed(dir, "cursor", "/sequence"), (66, json!([])));
+    append_to(dir, 1, 3);
+    assert_eq!(printed(dir, "cursor", "/sequence"), (66, json!([1, 2, 3])));
 }

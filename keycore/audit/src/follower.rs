@@ -26,6 +26,7 @@ pub struct Follower {
     sources: BTreeMap<u16, Source>,
     /// Whether the last call returned nothing, so that all logs are polled again.
     is_at_end: bool,
+    failure: Option<VerifyError>,
 }
 
 impl Follower {
@@ -41,6 +42,7 @@ impl Follower {
             cursor,
             sources: BTreeMap::new(),
             is_at_end: true,
+            failure: None,
         };
         if !replicas_in(dir)?.into_iter().any(|replica| follower.selects(replica)) {
             return Err(VerifyError::Empty(follower.dir));
@@ -52,7 +54,7 @@ impl Follower {
     ///
     /// # Errors
     ///
-    /// [`VerifyError::Io`] if a file can't be read.
+    /// [`VerifyError::Io`] if a file can't be read, once the other logs are at their ends.
     pub fn poll(&mut self) -> Result<Option<Step>, VerifyError> {
         if mem::take(&mut self.is_at_end) {
             for replica in replicas_in(&self.dir)?.into_iter().chain(self.cursor.keys().copied()) {
@@ -62,15 +64,20 @@ impl Follower {
             }
         }
         for (&replica, source) in &mut self.sources {
-            if source.steps.is_empty() && !source.is_at_end {
-                source.read(&self.dir, replica, self.cursor.get(&replica).copied())?;
+            if source.steps.is_empty()
+                && !source.is_at_end
+                && let Err(error) =
+                    source.read(&self.dir, replica, self.cursor.get(&replica).copied())
+            {
+                *source = Source { is_at_end: true, ..Source::default() };
+                self.failure.get_or_insert(error);
             }
         }
         let ready = self.sources.values_mut().filter(|source| !source.steps.is_empty());
         let oldest = ready.min_by_key(|source| source.time_micros);
         let Some(step) = oldest.and_then(|source| source.steps.pop_front()) else {
             self.is_at_end = true;
-            return Ok(None);
+            return self.failure.take().map_or(Ok(None), Err);
         };
         if let Some(record) = step.record.as_ref().and_then(OwnedRecord::record) {
             self.cursor.insert(step.replica, (record.sequence, record.head));

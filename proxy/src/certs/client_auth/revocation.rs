@@ -160,7 +160,7 @@ impl Revocations {
                 _ if !may_sign => result = Err(ListError::NotCrlSigner(name())),
                 None => result = Err(ListError::OtherScope(name())),
                 Some(last) if last.has_expired(now) => {
-                    result = Err(ListError::Expired(last.clone()))
+                    result = Err(ListError::Expired(last.clone()));
                 }
                 Some(_) => {}
             }
