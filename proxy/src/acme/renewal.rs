@@ -204,6 +204,15 @@ pub(super) fn certificate_id(chain: &Chain) -> Option<String> {
     Some(format!("{}.{}", encode(issuer.0), encode(parsed.raw_serial())))
 }
 
+/// Describes a failure to get the renewal information of the CA at `directory`.
+pub(super) fn ari_warning(directory: &AcmeUrl, reason: &AcmeError) -> String {
+    format!(
+        "a revocation by {} would cause no renewal, because its renewal information is \
+         unavailable: {reason}",
+        directory.host()
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

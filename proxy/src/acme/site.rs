@@ -32,7 +32,7 @@ use super::revoked::is_revoked;
 use super::site_key::{self, SiteKey};
 use super::state::{Progress, SiteFiles};
 use super::storage::{Storage, parse_chain};
-use super::{Observed, fingerprint, on_blocking_thread, random_fraction};
+use super::{MAX_CONCURRENT_ORDERS, Observed, fingerprint, on_blocking_thread, random_fraction};
 use crate::certs::chain::Chain;
 use crate::certs::history::History;
 use crate::certs::validation::{self, Verdict};
@@ -133,6 +133,17 @@ impl AcmeSite {
             (true, true) => u32::try_from(self.hosts.len()).unwrap_or(u32::MAX),
         };
         settings.dns_delay.saturating_add(settings.dns_timeout).saturating_mul(rounds)
+    }
+
+    /// Returns how many orders may take turns at `dns-program`, which makes each that much slower.
+    fn orders_per_dns_queue(&self, settings: &AcmeSettings) -> u32 {
+        let uses_dns = settings.challenge == ChallengeKind::Dns01
+            || self.hosts.iter().any(|host| host.as_str().starts_with('*'));
+        if uses_dns && settings.dns_program.is_some() && !settings.dns_sequential {
+            u32::try_from(MAX_CONCURRENT_ORDERS).unwrap_or(u32::MAX)
+        } else {
+            1
+        }
     }
 
     /// Returns the label of the site's newest key.
@@ -330,6 +341,7 @@ impl AcmeClient {
         };
         let started = SystemTime::now();
         let limit = self.attempt_timeout.saturating_add(site.propagation_time(&settings));
+        let limit = limit.saturating_mul(site.orders_per_dns_queue(&settings));
         let ordered = timeout(limit, self.order_with_any_challenge(site, settings, progress)).await;
         let outcome = ordered.unwrap_or(Err(AcmeError::AttemptTimeout(limit)));
         self.finish_attempt(site, progress, started, outcome).await
@@ -799,6 +811,13 @@ impl Schedule {
         };
         let last = cached.and_then(|(_, window, _)| window);
         let outcome = fetch.await;
+        // The CA may not know the certificate, for example one that the operator has provided.
+        let is_unknown =
+            |error: &AcmeError| matches!(error.status().map(u16::from), Some(400 | 404));
+        let directory = &client.settings.directory;
+        let failure = outcome.as_ref().err().filter(|error| !is_unknown(error));
+        let failure = failure.map(|error| renewal::ari_warning(directory, error));
+        client.metrics.record_ari(&directory.to_string(), failure, now);
         let failed_before = std::mem::replace(&mut self.ari_failed, outcome.is_err());
         let (window, ttl) = match outcome {
             Ok(Some(RenewalSuggestion { window, ttl, explanation })) => {

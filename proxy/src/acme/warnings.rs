@@ -16,7 +16,7 @@ use super::directory::Directory;
 use super::error::AcmeError;
 use super::https::HttpsClient;
 use super::order_params::OrderParams;
-use super::renewal::default_renewal_time;
+use super::renewal::{ari_warning, default_renewal_time};
 use super::revoked::is_revoked;
 use super::site::AcmeSite;
 use super::site_key;
@@ -113,11 +113,7 @@ pub(super) fn config_warnings(
     if let Ok(directory) = &directory
         && let Err(reason) = reach_renewal_info(&https, settings, directory)
     {
-        warnings.push(format!(
-            "acme: a revocation by {} would cause no renewal, because its renewal information is \
-             unavailable: {reason}",
-            settings.directory.host()
-        ));
+        warnings.push(format!("acme: {}", ari_warning(&settings.directory, &reason)));
     }
     (warnings, directory.ok())
 }

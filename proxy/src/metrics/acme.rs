@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use super::{Collector, Page};
 use crate::finding::{Finding, Kind};
 use crate::unix_time;
+
+/// How long all requests for a CA's renewal information may fail without a finding.
+const ARI_GRACE_PERIOD: Duration = Duration::from_secs(2 * 3600);
 
 /// ACME order results per site. The lock is taken for orders and scrapes, never on the connection
 /// path.
@@ -24,6 +27,8 @@ struct AccountState {
     is_replaced: bool,
     /// The names whose CAA records exclude the account.
     caa: Vec<Finding>,
+    ari_failing_since: Option<SystemTime>,
+    ari: Option<Finding>,
 }
 
 #[derive(Default)]
@@ -83,8 +88,9 @@ impl AcmeMetrics {
         let revoked = revoked.map(|(site, _)| Finding::revoked(site));
         let accounts = self.accounts();
         let caa = accounts.values().flat_map(|it| &it.caa).take(limit).cloned();
+        let ari = accounts.values().filter_map(|it| it.ari.clone());
         let unmet = self.unmet_preconditions.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        failing.chain(revoked).chain(account).chain(caa).chain(unmet).collect()
+        failing.chain(revoked).chain(account).chain(caa).chain(ari).chain(unmet).collect()
     }
 
     /// Ends a reported failure, because the site no longer needs a certificate.
@@ -112,6 +118,18 @@ impl AcmeMetrics {
 
     pub(crate) fn set_caa_findings(&self, directory: &str, findings: Vec<Finding>) {
         self.accounts().entry(directory.into()).or_default().caa = findings;
+    }
+
+    /// Records the outcome of a request for renewal information.
+    pub(crate) fn record_ari(&self, directory: &str, failure: Option<String>, now: SystemTime) {
+        let mut accounts = self.accounts();
+        let state = accounts.entry(directory.into()).or_default();
+        let since = state.ari_failing_since.unwrap_or(now);
+        state.ari_failing_since = failure.is_some().then_some(since);
+        state.ari = failure.filter(|_| now >= since + ARI_GRACE_PERIOD).map(|cause| Finding {
+            remedy: "check the CA's status, and that the proxy may connect to all of its hosts",
+            ..Finding::warning(Kind::RenewalFailing, "[acme]", cause)
+        });
     }
 
     pub(crate) fn set_unmet_preconditions(&self, findings: Vec<Finding>) {
@@ -184,7 +202,7 @@ impl Collector for AcmeMetrics {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, UNIX_EPOCH};
+    use std::time::UNIX_EPOCH;
 
     use super::*;
 

@@ -20,7 +20,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::{Action, lexicon, program};
-use crate::acme::error::AcmeError;
+use crate::acme::error::{AcmeError, printable};
 use crate::challenges::is_token;
 use crate::config::HostPattern;
 
@@ -35,8 +35,11 @@ const VALUE_LEN: usize = 43;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long the result of a check is reused. Each site asks, and starting lexicon is expensive.
-const CHECK_LIFETIME: Duration = Duration::from_secs(3);
+/// How long the result of a check is reused: this multiple of its duration, within these bounds.
+/// Each site asks, a failure is tested again every few seconds, and starting lexicon is expensive.
+const CHECK_LIFETIME_FACTOR: u32 = 30;
+const MIN_CHECK_LIFETIME: Duration = Duration::from_secs(3);
+const MAX_CHECK_LIFETIME: Duration = Duration::from_secs(30);
 
 const CHECK: &[u8] = b"check\n";
 const SUCCESS: &str = "ok";
@@ -55,7 +58,7 @@ pub(crate) struct DnsHelper {
     /// The provider's name in lexicon, which reads LEXICON_PROVIDER_… from the environment.
     #[arg(long, value_name = "PROVIDER", required_unless_present = "program")]
     lexicon: Option<String>,
-    /// A zone at that provider; may be repeated [default: the record's registered domain].
+    /// A zone at that provider; may be repeated [default: the listed name's zone].
     #[arg(long, value_name = "ZONE", requires = "lexicon")]
     zone: Vec<DnsName>,
     /// A hook to run instead of lexicon, with the arguments of acme.dns-program.
@@ -113,11 +116,7 @@ impl DnsHelper {
     fn check(&self) -> Result<(), HelperError> {
         let provider = self.lexicon.as_deref().unwrap_or_default();
         let (tool, outcome) = match &self.program {
-            // A bare name is looked up in PATH.
-            Some(path) if path.is_relative() => return Ok(()),
-            Some(path) => {
-                (path.display().to_string(), access(path, Access::EXEC_OK).map_err(Into::into))
-            }
+            Some(path) => (path.display().to_string(), check_hook(path)),
             None => (format!("lexicon {provider}"), lexicon::check(provider)),
         };
         outcome.map_err(|error| {
@@ -171,7 +170,7 @@ impl DnsHelper {
                 let listed = parents()
                     .filter(|parent| self.names.iter().any(|it| domain_of(it) == *parent))
                     .last();
-                // Most providers reduce this to the registered domain, unless it is delegated.
+                // lexicon reduces this to its zone or registered domain, unless it is delegated.
                 let domain = zone.or(listed).unwrap_or(record.as_str());
                 command.args(zone.map(|zone| format!("--delegated={zone}")));
                 command.args(&self.lexicon).args([verb, domain, "TXT"]);
@@ -184,10 +183,25 @@ impl DnsHelper {
                     .map_err(|error| AcmeError::Dns(format!("lexicon {verb}: {error}")))
             }
         };
-        let result = outcome.as_ref().map_or_else(ToString::to_string, |()| SUCCESS.to_owned());
+        let result = match &outcome {
+            Ok(()) => SUCCESS.to_owned(),
+            // `Display` would truncate the provider's reason.
+            Err(AcmeError::Dns(reason)) => printable(reason),
+            Err(error) => error.to_string(),
+        };
         print_error(format_args!("{} {record}: {result}", action.verb()));
         outcome.map_err(|_| HelperError::Failed)
     }
+}
+
+/// Fails unless `path` is an executable file. A bare name is looked up in `PATH`.
+fn check_hook(path: &Path) -> io::Result<()> {
+    let is_executable = |path: &Path| path.is_file() && access(path, Access::EXEC_OK).is_ok();
+    let is_found = match std::env::var_os("PATH").filter(|_| path.components().count() == 1) {
+        Some(list) => std::env::split_paths(&list).any(|it| is_executable(&it.join(path))),
+        None => is_executable(path),
+    };
+    if is_found { Ok(()) } else { Err(io::Error::other("it is not an executable file")) }
 }
 
 /// Has the helper at `socket` change a record.
@@ -223,12 +237,17 @@ pub(super) fn warning(socket: &Path) -> Option<String> {
         // Any failure leaves the reply empty.
         let _ = stream.set_read_timeout(Some(READ_TIMEOUT)).and_then(|()| stream.write_all(CHECK));
         let _ = stream.take(MAX_LINE_LEN).read_to_string(&mut reply);
-        failure(&reply)
+        // An older helper does not know this request.
+        failure(&reply).filter(|_| reply.trim_end() != HelperError::Malformed.to_string())
     };
     let mut results = RESULTS.lock().unwrap_or_else(PoisonError::into_inner);
-    results.retain(|_, (_, checked)| checked.elapsed() < CHECK_LIFETIME);
-    let (problem, _) =
-        results.entry(socket.to_owned()).or_insert_with(|| (check(), Instant::now()));
+    results.retain(|_, (_, expires)| Instant::now() < *expires);
+    let (problem, _) = results.entry(socket.to_owned()).or_insert_with(|| {
+        let started = Instant::now();
+        let problem = check();
+        let lifetime = started.elapsed() * CHECK_LIFETIME_FACTOR;
+        (problem, Instant::now() + lifetime.clamp(MIN_CHECK_LIFETIME, MAX_CHECK_LIFETIME))
+    });
     problem.as_ref().map(|problem| format!("acme.dns-program: {problem}"))
 }
 
@@ -264,6 +283,31 @@ fn unreachable(socket: &Path, error: &io::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_older_helper_passes_the_check() {
+        let directory = tempfile::tempdir().unwrap();
+        for (name, reply) in [("old", "the request is not for a challenge record"), ("bad", "no")] {
+            let socket = directory.path().join(name);
+            let listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+            let helper = std::thread::spawn(move || {
+                let (mut stream, _) = listener.accept().unwrap();
+                stream.read_exact(&mut [0; CHECK.len()]).unwrap();
+                writeln!(stream, "{reply}").unwrap();
+            });
+            assert_eq!(warning(&socket).is_none(), name == "old");
+            helper.join().unwrap();
+        }
+    }
+
+    #[test]
+    fn only_an_executable_hook_passes_the_check() {
+        for (path, is_usable) in
+            [("sh", true), ("/bin/sh", true), ("./sh", false), ("no-hook", false), ("/bin", false)]
+        {
+            assert_eq!(check_hook(Path::new(path)).is_ok(), is_usable, "{path}");
+        }
+    }
 
     #[test]
     fn only_challenge_records_of_listed_names_are_allowed() {

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use hsm_certs::DnsName;
 use percent_encoding::percent_decode_str;
+use regex::{NoExpand, Regex};
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 use rustix::process::{Pid, Signal, kill_process_group};
 
@@ -31,6 +32,12 @@ const MAX_OUTPUT_LEN: usize = 32 * 1024;
 /// Shorter values in the environment are not treated as credentials, nor are these variables.
 const MIN_SECRET_LEN: usize = 6;
 const PUBLIC_VARIABLES: [&str; 5] = ["ARGUMENTS", "HOME", "PATH", "PWD", "SHELL"];
+
+/// A character as JSON, Python or HTML escapes it by its number or name.
+const ESCAPE: &str = r"(?:\\+[ux][0-9a-fA-F]{2,4})+|&#?[0-9a-zA-Z]+;";
+
+/// The value of an `Authorization` header, which may be derived from the credentials.
+const AUTHORIZATION: &str = "(?:Basic|Bearer) [0-9a-zA-Z+/=._~-]{16,}";
 
 /// The output streams to collect.
 #[derive(Clone, Copy)]
@@ -117,22 +124,45 @@ pub(super) fn capture(
     Ok((status, redact(text, std::env::vars_os())))
 }
 
-/// Replaces the values of `variables` with their names, also where a URL encodes them.
+/// Replaces the values of `variables` with their names, also where they are escaped.
 fn redact(text: &str, variables: impl Iterator<Item = (OsString, OsString)>) -> String {
     let mut secrets = Vec::new();
     for (name, value) in variables.filter(|it| !PUBLIC_VARIABLES.iter().any(|name| it.0 == *name)) {
         let value = value.to_string_lossy();
         // A value may have several parts, such as ID:SECRET.
-        let parts = value.split([':', ',', '\n']).chain([&*value]).map(str::trim);
+        let parts =
+            value.split([':', ',', '\n']).chain(value.split(' ')).chain([&*value]).map(str::trim);
         let forms = parts.flat_map(|part| [part.to_owned(), part.replace(' ', "+")]);
         secrets.extend(forms.map(|form| (form, format!("${}", name.display()))));
     }
     secrets.retain(|(secret, _)| secret.len() >= MIN_SECRET_LEN);
     secrets.sort_by_key(|(secret, _)| Reverse(secret.len()));
     let replace = |text: &str| {
-        secrets.iter().fold(text.to_owned(), |text, (secret, name)| text.replace(secret, name))
+        secrets
+            .iter()
+            .fold(text.to_owned(), |text, (secret, name)| replace_secret(&text, secret, name))
     };
-    replace(&percent_decode_str(&replace(text)).decode_utf8_lossy())
+    let text = replace(&percent_decode_str(&replace(text)).decode_utf8_lossy());
+    replace_pattern(&text, AUTHORIZATION, "(credentials)")
+}
+
+fn replace_secret(text: &str, secret: &str, name: &str) -> String {
+    let text = text.replace(secret, name);
+    // Escaping leaves letters and digits unchanged, so few values need a pattern.
+    if !secret.split(|it: char| !it.is_ascii_alphanumeric()).all(|part| text.contains(part)) {
+        return text;
+    }
+    let pattern = secret.chars().map(|it| {
+        let literal = regex::escape(&it.to_string());
+        if it.is_ascii_alphanumeric() { literal } else { format!(r"(?:{ESCAPE}|\\*{literal})") }
+    });
+    replace_pattern(&text, &pattern.collect::<String>(), name)
+}
+
+/// Replaces each match, or the whole text if the pattern is too large.
+fn replace_pattern(text: &str, pattern: &str, name: &str) -> String {
+    Regex::new(pattern)
+        .map_or_else(|_| name.to_owned(), |it| it.replace_all(text, NoExpand(name)).into_owned())
 }
 
 /// Frees the memory of output that is never read, since a program may write without end.
@@ -165,6 +195,22 @@ mod tests {
             redact(text, variables),
             "403 example.org $TOKEN $PASSWORD ?p=$PASSWORD '$TSIG'"
         );
+    }
+
+    #[test]
+    fn escaped_credentials_are_redacted() {
+        let variables = [("TOKEN", r#"ab"\éc&d/e"#), ("HEADER", "Token 123456")];
+        for (text, expected) in [
+            (r#"{"key": "ab\"\\\u00e9c\u0026d\/e"}"#, r#"{"key": "$TOKEN"}"#),
+            (r#"b'ab"\\\xc3\xa9c&d/e'"#, "b'$TOKEN'"),
+            (r"<p>ab&quot;\&#233;c&amp;d&#x2F;e</p>", "<p>$TOKEN</p>"),
+            ("123456 has expired", "$HEADER has expired"),
+            ("> Authorization: Basic dXNlcjoxMjM0NTY=", "> Authorization: (credentials)"),
+            ("Basic authentication is disabled", "Basic authentication is disabled"),
+        ] {
+            let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into()));
+            assert_eq!(redact(text, variables), expected);
+        }
     }
 
     #[test]

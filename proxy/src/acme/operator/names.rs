@@ -172,7 +172,7 @@ pub(super) fn records(
         let records = needs.accounts.iter().map(|&index| accounts[index].1.record(domain));
         let previous_len = lines.len();
         if needs.has_unknown {
-            lines.push(if parents().any(|it| !it.has_unknown && !it.accounts.is_empty()) {
+            lines.push(if parents().any(|it| !it.has_unknown) {
                 format!(
                     "; {domain} has another CA: first add an issue record for it, or renewals fail"
                 )
@@ -192,4 +192,30 @@ pub(super) fn records(
         heading.extend(WILDCARD_WARNING);
     }
     heading.into_iter().map(str::to_owned).chain(lines).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_that_a_suggested_record_locks_out_is_not_called_open() {
+        let settings = AcmeSettings::default();
+        let account = CaaAccount::new(
+            vec!["ca.example".parse().unwrap()],
+            "https://ca.example/1".parse().unwrap(),
+        )
+        .unwrap();
+        let names = [
+            ("a.example", Source::Private),
+            ("shop.a.example", Source::Foreign),
+            ("b.example", Source::Foreign),
+            ("shop.b.example", Source::Foreign),
+        ];
+        let names = names.map(|(name, source)| (name.parse().unwrap(), source));
+        let text = records(&names, &[(&settings.directory, account)]).join("\n");
+        assert!(text.contains("a.example. CAA 0 issue \";\""), "{text}");
+        assert!(text.contains("; shop.a.example has another CA: first add"), "{text}");
+        assert!(text.contains("; shop.b.example stays open"), "{text}");
+    }
 }

@@ -109,6 +109,19 @@ async fn changes_to_a_zone_do_not_overlap_and_other_zones_do_not_wait() {
 }
 
 #[tokio::test]
+async fn an_attempt_has_time_for_the_other_orders_in_its_queue() {
+    for (sequential, limit) in [(false, "within 400ms"), (true, "within 100ms")] {
+        let directory = tempfile::tempdir().unwrap();
+        let program = hook(directory.path(), "[ $1 = cleanup ] || sleep 60");
+        let fixture = fixture(program, mock::start(|_, _| Vec::new()).await).await;
+        let mut fixture = fixture.with_attempt_timeout(Duration::from_millis(100));
+        fixture.client.settings.dns_sequential = sequential;
+        let lines = fixture.attempt().await;
+        assert!(lines.concat().contains(limit), "{lines:#?}");
+    }
+}
+
+#[tokio::test]
 async fn a_caching_resolver_is_not_queried_before_the_record_exists() {
     const DELAY: Duration = Duration::from_secs(1);
     for follow_cname in [true, false] {

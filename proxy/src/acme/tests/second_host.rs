@@ -1,13 +1,14 @@
 //! Renewal information on another host than the directory, as at ZeroSSL and Sectigo.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 
 use super::fixture::{DAY, Fixture, TEST_TIMEOUT, on_path};
 use super::mock_ca::{CaResponse, Content, GoodCa, MockCa};
 use crate::acme::error::AcmeError;
+use crate::acme::site::Schedule;
 use crate::acme::warnings::config_warnings;
 use crate::config::Config;
 
@@ -69,6 +70,35 @@ async fn a_second_host_triggers_a_renewal_once_it_is_trusted() {
     let lines = fixture.attempt().await;
     assert_ne!(fixture.certificate(), revoked, "{lines:#?}");
     assert_eq!(fixture.authority.request_count("POST /order"), 2);
+}
+
+#[tokio::test]
+async fn a_second_host_that_keeps_failing_causes_a_finding() {
+    for (status, is_failure) in [(302, true), (403, true), (503, true), (404, false), (200, false)]
+    {
+        let second = match status {
+            200 => revoking().await,
+            _ => MockCa::start(move |_| CaResponse::new(status, "")).await,
+        };
+        let mut fixture = listing(&["renewalInfo"], url(&second)).await;
+        trust(&fixture.authority, &second);
+        fixture.attempt().await;
+        let client = &fixture.client;
+        let poll = async || {
+            client.until_due(&fixture.site, &mut Schedule::new()).await;
+            client.metrics.findings(1)
+        };
+        assert!(poll().await.is_empty(), "a short outage is reported: {status}");
+
+        let directory = client.settings.directory.to_string();
+        for (days, failure) in [(3, None), (2, Some("down")), (1, Some("down"))] {
+            let time = SystemTime::now() - DAY * days;
+            client.metrics.record_ari(&directory, failure.map(str::to_owned), time);
+        }
+        let findings = poll().await;
+        assert_eq!(findings.len(), usize::from(is_failure), "{status}");
+        assert!(findings.iter().all(|it| it.cause.contains(&format!("status {status}"))));
+    }
 }
 
 #[tokio::test]
