@@ -131,6 +131,6 @@ fn a_cursor_of_another_history_starts_again() {
     assert_steps("restored", |dir| {
         fs::rename(dir.join("engine-0"), dir.join("evidence"))
             .and_then(|()| fs::create_dir(dir.join("engine-1")))
-            .unwrap()
+            .unwrap();
     });
 }
