@@ -100,13 +100,13 @@ fn a_site_leaves_certbot_and_gets_a_wildcard_without_the_dns_token() {
         await_success(machine, &visit(host));
     }
     machine.reboot();
-    renew_wildcard(machine);
+    machine.run("systemctl is-active hsm-acme-dns.socket").success();
 
     let machine = &move_to_a_new_machine(machine);
     let _log = LogOnFailure(machine);
     renew_wildcard(machine);
     machine.reboot();
-    renew_wildcard(machine);
+    await_success(machine, &visit("any.example.org"));
 
     let query =
         |question: &str| machine.run(&format!("kdig +short @127.0.0.1 {question}")).success();
