@@ -124,7 +124,7 @@ impl WebServer {
         match self.kind {
             // In a binary upgrade, nginx passes on only the variables that it is told to.
             ServerKind::Nginx => {
-                ensure("/etc/nginx/modules-enabled/hsm.conf", "env OPENSSL_CONF;\n")?
+                ensure("/etc/nginx/modules-enabled/hsm.conf", "env OPENSSL_CONF;\n")?;
             }
             ServerKind::Apache2 => {}
             ServerKind::Haproxy => drop_in(unit, "haproxy", HAPROXY_DROP_IN)?,

@@ -10,6 +10,8 @@ if [ -d /run/systemd ]; then
         grep -vx 0 | xargs -r kill -KILL || true
     findmnt --list --noheadings --output TARGET | grep ^/run/ | xargs -r umount -lq || true
     find /run -xdev -mindepth 1 ! -name services.log -delete
+    # Otherwise systemd mounts it later, which hides the directories in it.
+    mkdir /run/lock && mount -t tmpfs tmpfs /run/lock
     systemd-tmpfiles --create --prefix=/run >>/run/services.log 2>&1 || true
 fi
 exec env -i PATH="$PATH" container=test SYSTEMD_LOG_TARGET=console \

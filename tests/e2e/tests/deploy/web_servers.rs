@@ -120,7 +120,7 @@ fn nginx_is_restored_and_gets_a_second_site() {
     let host = format!("{}.example.org", "long-name".repeat(5));
     let edit = format!(
         "sed -i s/www.example.org/{host}/ /etc/hsm-www.toml &&
-         sed -i 's/server_name/& {host}/' /etc/nginx/conf.d/www.conf && systemctl reload nginx"
+         sed -i 's/name www/name */' /etc/nginx/conf.d/www.conf && systemctl reload nginx"
     );
     new.run(&edit).success();
     let lines = assert_fails(&new.run(SETUP), 73, "has no site");
