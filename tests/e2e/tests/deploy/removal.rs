@@ -19,6 +19,8 @@ pub(crate) fn add_the_files_of_other_recipes(machine: &Machine) {
             test -e $path || install -D -m 644 /dev/null $path
         done
         install -D /dev/null /var/lib/private/hsm-audit/cursor
+        install -D /dev/null /var/lib/hsm-setup-saved/etc/password
+        install -D /dev/null /etc/letsencrypt/renewal-hooks/deploy/hsm-proxy
         ln -s /usr/local/lib/hsm-lexicon/bin/lexicon /usr/local/bin
         for unit in $(ls $units | grep -E '^hsm-.*\.(service|socket|path|timer)$'); do
             ln -sf ../$unit $units/multi-user.target.wants/$(echo $unit | sed 's/@\./@a./')
@@ -34,12 +36,16 @@ pub(crate) fn remove_everything(machine: &Machine, secrets: &[&str]) {
     for search in &searches {
         machine.run(search).success();
     }
+    let copies = "/var/lib/hsm-engine.old /var/lib/hsm-engine-backups /etc/hsm-engine.bak";
+    machine.run(&format!("mkdir {copies}")).success();
     for step in page::steps(&[PAGE], "## Removing") {
         let Step::Command(line) = step else { panic!("unexpected {step:?}") };
         // These commands need bash's brace expansion.
         write(machine, "/etc/step", &line);
         machine.run("bash -e /etc/step").success();
     }
+    // The operator's own copies have survived.
+    machine.run(&format!("rmdir {copies}")).success();
     let leftovers = format!(
         "find {DISKS} -name 'hsm*' -o -name 'libhsm*' -o -lname '*/hsm*'
          grep hsm- /etc/passwd /etc/group
