@@ -9,6 +9,7 @@ use serde::Deserialize;
 use toml::{Table, Value};
 
 use super::program::{command, has_systemd, query, run};
+use super::proxy::STATE_DIRECTORY;
 use super::report::Report;
 use super::trust::Kind;
 use super::{files, units};
@@ -100,6 +101,16 @@ impl WebServer {
         engine: &Account,
         report: &Report,
     ) -> Result<Output, CliError> {
+        // An existing configuration may serve the host from another file.
+        let source = format!("{STATE_DIRECTORY}/acme/{host}.pem");
+        if !files::exists(source.as_ref()) {
+            return Err(CliError::setup(
+                CliError::READ,
+                format!("`web-server` needs {source}, which the proxy has not written"),
+                "in the answers, name the first host of a site with cert = \"acme\" and the \
+                 default `state-dir`; see hsm-proxy certificates",
+            ));
+        }
         let unit = self.unit;
         let ensure = |path: &str, text: &str| {
             files::ensure(path.as_ref(), files::PUBLIC, report, || Ok(text))
@@ -111,8 +122,9 @@ impl WebServer {
         files::ensure(PASSWORD_FILE.as_ref(), files::PRIVATE, report, files::random_secret)?;
         ensure(LIBRARY_SETTINGS, &self.slot)?;
         let advice = format!(
-            "if {user} has no password yet, run hsm --user ADMIN user change-password {user} \
-             --new-password-file {PASSWORD_FILE}. Then run this command again"
+            "if {user} has a password, write it to {PASSWORD_FILE}. Otherwise run hsm --user ADMIN \
+             user change-password {user} --new-password-file {PASSWORD_FILE}. Then run this \
+             command again"
         );
         let check = ["pkcs11", "check", "--token", TOKEN, "--library"];
         run(command("hsm").args(check).arg(&self.library), &advice)?;

@@ -75,7 +75,15 @@ fn web_servers_renew_and_serve_after_reboots() {
     let check = machine.run("systemctl stop haproxy; hsm-proxy check").stdout;
     assert!(check.contains("127.0.0.1:80 can't be reached"), "{check}");
 
+    refuse_a_second_name(machine);
+
+    // Engines that were stopped, such as for a restore, stay stopped.
+    machine.run("systemctl stop hsm-engine && ! systemctl restart nginx").success();
+    machine.run("! systemctl is-active hsm-engine").success();
+
     machine.run("rm /etc/nginx/conf.d/www.conf").success();
+    // The drop-in of earlier releases.
+    write(machine, "/etc/systemd/system/nginx.service.d/hsm.conf", "");
     machine.follow_doc_section(&PAGES, "## Undo a recipe", &[]);
     machine.run("systemctl stop hsm-engine && systemctl restart nginx").success();
     machine.run("! systemctl is-active hsm-engine").success();
@@ -154,6 +162,17 @@ fn renew_under_load(recipe: (&str, &str), file: &str, settings: &str) {
     let revoke = format!("hsm-proxy acme revoke --reason key-compromise {INSTALLED}");
     machine.run(&format!("{revoke} | grep rotated")).success();
     await_newest(machine, 443);
+}
+
+/// A certificate's file is named after the first host, so units for another could never succeed.
+fn refuse_a_second_name(machine: &Machine) {
+    let edit = format!(
+        r#"sed -i 's/^host = .*/host = ["www.example.org", "b.example.org"]/' {PROXY} &&
+           sed -i s/www.example/b.example/ /etc/hsm-www.toml && systemctl start haproxy"#
+    );
+    machine.run(&edit).success();
+    assert_fails(&machine.run(SETUP), 66, "name the first host");
+    assert_eq!(machine.run("find /etc/systemd -name '*@b.example.org*'").success(), "");
 }
 
 fn write_answers(machine: &Machine, service: &str, acme: &str) {
