@@ -10,6 +10,7 @@ pub(super) mod mock;
 mod program;
 mod query;
 mod queue;
+mod tsig;
 mod update;
 
 use std::sync::Arc;

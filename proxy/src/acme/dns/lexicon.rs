@@ -3,10 +3,15 @@
 use std::io;
 use std::process::Command;
 
+use aws_lc_rs::hmac;
+use data_encoding::BASE64;
 use hsm_certs::DnsName;
+use simple_dns::TYPE;
+use zeroize::Zeroizing;
 
 use super::program::{self, Capture};
-use super::query::Server;
+use super::query::{Server, question};
+use super::tsig::UnsignedMessage;
 use super::{Action, POLL_INTERVAL};
 use crate::acme::block_on;
 
@@ -44,16 +49,57 @@ pub(super) fn change(command: &mut Command) -> io::Result<()> {
 pub(super) fn confirm_ddns(action: Action, record: &DnsName, value: &str) -> io::Result<()> {
     let address = std::env::var("LEXICON_DDNS_DDNS_SERVER");
     let Some(address) = address.ok().and_then(|it| it.parse().ok()) else { return Ok(()) };
+    let token = Zeroizing::new(std::env::var("LEXICON_DDNS_AUTH_TOKEN").unwrap_or_default());
     for _ in 0..MAX_QUERIES {
-        let query = async { Ok(Server::resolve(&address).await?.has_txt(record, value).await) };
-        if !matches!(block_on(query), Ok(Ok(exists)) if exists != (action == Action::Add)) {
+        let query = async {
+            let server = Server::resolve(&address).await?;
+            Ok(lacks_change(&server, &token, action, record, value).await)
+        };
+        if !matches!(block_on(query), Ok(true)) {
             return Ok(());
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    Err(io::Error::other(format!(
-        "{address} does not show the update; see its log, or use acme.dns-tsig-key if it has views"
-    )))
+    Err(io::Error::other(format!("{address} does not show the update; see its log")))
+}
+
+async fn lacks_change(
+    server: &Server,
+    token: &str,
+    action: Action,
+    record: &DnsName,
+    value: &str,
+) -> bool {
+    let should_exist = action == Action::Add;
+    if !server.has_txt(record, value).await.is_ok_and(|exists| exists != should_exist) {
+        return false;
+    }
+    // The key may select another view. Some servers allow it no queries, so this one comes second.
+    let Some(query) = signed_query(record, token) else { return false };
+    let Ok(response) = server.exchange(&query).await else { return true };
+    // The response codes NOERROR and NXDOMAIN.
+    let is_answer = matches!(response[3] & 0x0f, 0 | 3);
+    !is_answer || memchr::memmem::find(&response, value.as_bytes()).is_some() != should_exist
+}
+
+/// Signs a TXT query with lexicon's `ALGORITHM:NAME:SECRET`, if the algorithm is supported.
+fn signed_query(record: &DnsName, token: &str) -> Option<Vec<u8>> {
+    let (names, secret) = token.rsplit_once(':')?;
+    let names = names.to_ascii_lowercase();
+    let (algorithm, key_name) = names.split_once(':')?;
+    let hash = match algorithm {
+        "hmac-sha1" => hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY,
+        "hmac-sha224" => hmac::HMAC_SHA224,
+        "hmac-sha256" => hmac::HMAC_SHA256,
+        "hmac-sha384" => hmac::HMAC_SHA384,
+        "hmac-sha512" => hmac::HMAC_SHA512,
+        _ => return None,
+    };
+    let key = hmac::Key::new(hash, &Zeroizing::new(BASE64.decode(secret.as_bytes()).ok()?));
+    let query = question(record, TYPE::TXT).build_bytes_vec().ok()?;
+    let query = UnsignedMessage::new(query, key_name.trim_end_matches('.'), algorithm);
+    let mac = hmac::sign(&key, &query.covered());
+    Some(query.with_mac(mac.as_ref()))
 }
 
 fn run(command: &mut Command) -> io::Result<String> {
@@ -77,6 +123,27 @@ fn reason(output: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::acme::dns::query::HEADER_LEN;
+
+    #[tokio::test]
+    async fn a_change_may_be_visible_only_in_the_view_of_its_key() {
+        let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let address = socket.local_addr().unwrap().to_string().parse().unwrap();
+        tokio::spawn(async move {
+            let mut buffer = [0; 512];
+            while let Ok((len, client)) = socket.recv_from(&mut buffer).await {
+                buffer[2] |= 0x80;
+                let text = if buffer[HEADER_LEN - 1] == 1 { "accepted" } else { "" };
+                socket.send_to(&[&buffer[..len], text.as_bytes()].concat(), client).await.unwrap();
+            }
+        });
+        let server = Server::resolve(&address).await.unwrap();
+        let record = "a.example".parse().unwrap();
+        for (value, expected) in [("accepted", false), ("refused", true)] {
+            let lacks = lacks_change(&server, "hmac-sha256:k.:AAAA", Action::Add, &record, value);
+            assert_eq!(lacks.await, expected);
+        }
+    }
 
     #[test]
     fn a_change_is_done_only_if_lexicon_says_so() {

@@ -10,21 +10,14 @@ use keycore_wire::KeyLabel;
 use simple_dns::rdata::{RData, TXT};
 use simple_dns::{CLASS, Name, OPCODE, ResourceRecord, TYPE};
 
-use super::query::{HEADER_LEN, Server, question};
+use super::query::{Server, question};
+use super::tsig::UnsignedMessage;
 use super::{Action, Record};
 use crate::acme::error::AcmeError;
 use crate::acme::on_blocking_thread;
-use crate::unix_time;
 
 /// How long resolvers may keep the record, in seconds.
 const TTL: u32 = 60;
-
-/// How far the two clocks may differ, in seconds (RFC 8945, section 10).
-const FUDGE: u16 = 300;
-
-const TYPE_TSIG: [u8; 2] = [0, 250];
-const CLASS_ANY_AND_NO_TTL: [u8; 6] = [0, 255, 0, 0, 0, 0];
-const NO_ERROR_AND_NO_OTHER_DATA: [u8; 4] = [0; 4];
 
 pub(super) async fn send(record: &Record, action: Action) -> Result<(), AcmeError> {
     let zone = record.zone().await?;
@@ -57,35 +50,18 @@ fn build_update(zone: &DnsName, record: &Record, action: Action) -> simple_dns::
     update.build_bytes_vec()
 }
 
-/// Appends the TSIG record (RFC 8945, sections 4.2 and 4.3).
-async fn append_tsig(mut message: Vec<u8>, record: &Record) -> Result<Vec<u8>, AcmeError> {
+async fn append_tsig(message: Vec<u8>, record: &Record) -> Result<Vec<u8>, AcmeError> {
     let unset = || AcmeError::Dns("acme.dns-tsig-key is not set".to_owned());
     let (label, name) = record.settings.tsig().ok_or_else(unset)?;
     let missing = || AcmeError::Dns(missing_key(label));
     let algorithm = record.settings.tsig_hash();
-    let name = encode_name(name.as_str());
-    let algorithm_name = encode_name(&algorithm.to_string());
-    let now = unix_time::now();
-    let algorithm_and_time =
-        [&algorithm_name[..], &now.to_be_bytes()[2..], &FUDGE.to_be_bytes()].concat();
-    let covered = [
-        &message[..],
-        &name,
-        &CLASS_ANY_AND_NO_TTL,
-        &algorithm_and_time,
-        &NO_ERROR_AND_NO_OTHER_DATA,
-    ]
-    .concat();
+    let message = UnsignedMessage::new(message, name.as_str(), &algorithm.to_string());
+    let covered = message.covered();
     let keys = Arc::clone(&record.keys);
     let label = label.clone();
     let mac = move || Ok(keys.authenticate(&label, algorithm.hash(), &covered)?);
     let mac = on_blocking_thread(mac).await?.ok_or_else(missing)?;
-    let data =
-        [&algorithm_and_time[..], &with_length(&mac), &message[..2], &NO_ERROR_AND_NO_OTHER_DATA]
-            .concat();
-    // The number of additional records.
-    message[HEADER_LEN - 1] = 1;
-    Ok([&message[..], &name, &TYPE_TSIG, &CLASS_ANY_AND_NO_TTL, &with_length(&data)].concat())
+    Ok(message.with_mac(&mac))
 }
 
 /// Returns the message for a TSIG key that is not in the engines.
@@ -94,15 +70,6 @@ pub(super) fn missing_key(label: &KeyLabel) -> String {
         "acme.dns-tsig-key names no key: the proxy's user has no key labelled {label}; import it \
          with hsm key import --form generic-secret"
     )
-}
-
-fn encode_name(name: &str) -> Vec<u8> {
-    let labels = name.split('.').chain([""]);
-    labels.flat_map(|label| [label.len() as u8].into_iter().chain(label.bytes())).collect()
-}
-
-fn with_length(bytes: &[u8]) -> Vec<u8> {
-    [&(bytes.len() as u16).to_be_bytes(), bytes].concat()
 }
 
 /// Returns why the server rejected the update, with advice; `None` on success.
