@@ -1,5 +1,6 @@
 //! Follows the manual's tasks for a machine in service: a commercial CA's certificate, removing a
-//! site, changing admins, rescuing a deleted store, adding the KMS gateway, and uninstalling.
+//! site, changing admins, rescuing a deleted store, adding the KMS gateway and drop-ins, changing
+//! the proxy's password, and uninstalling.
 
 use hsm_e2e::page::{self, Step};
 use hsm_e2e::{Machine, wait};
@@ -21,6 +22,12 @@ const PAGES: [&str; 5] = [
 const KMS_PAGE: &str = include_str!("../../../../docs/kms.md");
 const PUBLIC_CA: &str = "## Use a public CA with a CSR";
 const SITE: &str = "www.example.org:443";
+
+/// Services, with the page that has lines for `systemctl edit`.
+const DROP_INS: [(&str, &str); 2] = [
+    ("hsm-engine", include_str!("../../../../docs/performance.md")),
+    ("hsm-proxy", include_str!("../../../../docs/troubleshooting.md")),
+];
 
 /// Creates a root and an intermediate, and `./issue`, which turns `www.csr` into `www.crt`.
 const CREATE_CA: &str = "\
@@ -103,6 +110,41 @@ fn add_the_kms_gateway(machine: &Machine) -> String {
     )
 }
 
+/// Gives the proxy its first password, and then another one.
+fn change_the_proxys_password(machine: &Machine) {
+    let heading = "## Change the proxy's password";
+    // The proxy does not watch the file yet.
+    machine.follow_doc_section(&PAGES, heading, &[("sleep 5", "")]);
+    let (_, section) = PAGES.iter().find_map(|page| page.split_once(heading)).unwrap();
+    let setting = section.lines().find(|line| line.starts_with("password-file")).unwrap();
+    let configuration = read(machine, PROXY);
+    let (before, after) = configuration.split_once("[hsm]\n").unwrap();
+    write(machine, PROXY, &format!("{before}[hsm]\n{setting}\n{after}"));
+    // A login by uid would hide a wrong password.
+    machine.run_in_terminal("hsm --user admin user set-peer-uid web --none", TYPED).success();
+    machine.run("systemctl restart hsm-proxy").success();
+    machine.follow_doc_section(&PAGES, heading, &[]);
+    await_served(machine, "root.pem", SITE);
+}
+
+/// Adds the page's drop-in. Returns a command that fails unless all processes of the service have
+/// the variable that it sets.
+fn edit_service(machine: &Machine, service: &str, page: &str) -> String {
+    let edit = format!("systemctl edit {service}");
+    let block = page.split_once(&edit).unwrap().1.split("```").nth(1).unwrap();
+    let lines = block.strip_prefix("ini\n").unwrap();
+    write(machine, "/etc/editor", &format!("for file; do :; done; echo '{lines}' >\"$file\""));
+    machine.run_in_terminal(&format!("SYSTEMD_EDITOR='sh /etc/editor' {edit}"), TYPED).success();
+    machine.run(&format!("systemctl restart {service}")).success();
+    let variable = lines.split_once("Environment=").unwrap().1.trim();
+    format!(
+        "set -e; main=$(systemctl show --property MainPID --value {service})
+         for pid in $main $(cat /run/{service}/*.pid); do
+             grep -qzxF '{variable}' /proc/$pid/environ
+         done"
+    )
+}
+
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, python3"]
 fn the_documented_tasks_work_from_setup_to_uninstalling() {
@@ -138,8 +180,13 @@ fn the_documented_tasks_work_from_setup_to_uninstalling() {
 
     machine.follow_doc_section(&PAGES, "## Give an application access", &[]);
     let create_key = add_the_kms_gateway(&machine);
+    change_the_proxys_password(&machine);
+    let drop_in_checks = DROP_INS.map(|(service, page)| edit_service(&machine, service, page));
     machine.check_after_reboots(|| {
         await_served(&machine, "root.pem", SITE);
+        for check in &drop_in_checks {
+            machine.run(check).success();
+        }
         machine.run("runuser -u billing -- hsm --user billing --peer key list").success();
         wait::eventually("the gateway creates a key", || {
             machine.run(&create_key).stdout.contains("KeyMetadata")

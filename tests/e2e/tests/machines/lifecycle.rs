@@ -286,14 +286,22 @@ fn after_the_documented_replacement_the_cluster_survives_another_loss() {
         }
     }
     let members = output.lines().find_map(|it| it.strip_prefix("ETCD_INITIAL_CLUSTER=")).unwrap();
-    let (_, start) = include_str!("../../../../docs/shared-stores.md")
-        .split_once("\netcd --name=etcd-1")
-        .unwrap();
-    let flags = start.split_once("\n```").unwrap().0.replace("\\\n", "");
-    let flags =
-        flags.replace("\"etcd-1=https://10.0.0.1:2380,$others\"", members.trim_matches('"'));
-    let flags = format!("--name=etcd-4 {} --initial-cluster-state=existing", localize(&flags, new));
-    let flags: Vec<_> = flags.split_whitespace().map(str::to_owned).collect();
+    let steps = page::steps(&[include_str!("../../../../docs/shared-stores.md")], "### Members");
+    let settings = steps.iter().find_map(|step| match step {
+        Step::File { path, text, .. } if path == "/etc/default/etcd" => Some(text),
+        _ => None,
+    });
+    let settings = localize(settings.unwrap(), new).replace("\\\n", "");
+    let mut flags = vec!["--initial-cluster-state=existing".to_owned()];
+    for line in settings.lines() {
+        let (name, value) = line.strip_prefix("ETCD_").unwrap().split_once('=').unwrap();
+        let value = match name {
+            "NAME" => "etcd-4",
+            "INITIAL_CLUSTER" => members.trim_matches('"'),
+            _ => value,
+        };
+        flags.push(format!("--{}={value}", name.to_lowercase().replace('_', "-")));
+    }
     new.start("etcd", Path::new("etcd"), &flags);
     cluster.etcd().await_member(new);
     let [old_address, address] = [lost, new].map(|it| it.address().to_string());
