@@ -141,7 +141,7 @@ impl Http2Sender {
         let sent = sender.send_request(Request::from_parts(head, ()), is_empty);
         drop(sender);
         let (mut response, stream) = sent.map_err(UpstreamError::from)?;
-        let writer = (!is_empty).then(|| BodyWriter::new(body, stream));
+        let writer = (!is_empty).then(|| BodyWriter::with_joined_chunks(body, stream));
         let mut upload = Upload { writer, _request: Rc::clone(&self.requests.0) };
         let response = poll_fn(|cx| {
             let _ = Pin::new(&mut upload).poll(cx);
