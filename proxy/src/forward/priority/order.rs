@@ -120,7 +120,8 @@ impl State {
         // Where priorities can't shorten the wait, alternate as often as h2 does.
         let is_shared = self.queue.len() > 1
             && self.queue.iter().any(|it| !matches!(it.class, Class::Ordered(_)));
-        self.reserve = if is_shared { self.credit.saturating_sub(MIN_CHUNK) } else { 0 };
+        let slices = if is_shared { self.credit.div_ceil(MIN_CHUNK).max(1) } else { 1 };
+        self.reserve = self.credit - self.credit / slices;
         let mut owner = self.queue.pop_front()?;
         let may_yield =
             matches!(owner.class, Class::Ordered(_)) && (now < owner.expiry || !owner.has_yielded);

@@ -85,7 +85,7 @@ fn in_quinn_old_data_goes_before_urgent_data() {
 #[test]
 fn a_response_without_a_priority_waits_for_one_frame_of_each_other() {
     let (order, senders) = connection(&[ordered(5, true), ordered(5, true), Class::Unordered]);
-    order.start_turn(4 * MIN_CHUNK + 1);
-    let sent = senders.iter().cycle().take(6).map(|it| it.take(LARGE_CHUNK));
-    assert_eq!(sent.collect::<Vec<_>>(), [MIN_CHUNK, MIN_CHUNK, MIN_CHUNK, MIN_CHUNK, 1, 0]);
+    order.start_turn(60_000);
+    let sent = senders.iter().cycle().take(5).map(|it| it.take(LARGE_CHUNK));
+    assert_eq!(sent.collect::<Vec<_>>(), [15_000, 15_000, 15_000, 15_000, 0]);
 }
