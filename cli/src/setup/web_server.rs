@@ -134,7 +134,7 @@ impl WebServer {
         drop_in(unit, "engines", ENGINES_DROP_IN)?;
         drop_in(unit, "openssl", OPENSSL_DROP_IN)?;
         match self.kind {
-            // In a binary upgrade, nginx passes on only the variables that it is told to.
+            // In a binary upgrade, nginx passes on only the variables that `env` lists.
             ServerKind::Nginx => {
                 ensure("/etc/nginx/modules-enabled/hsm.conf", "env OPENSSL_CONF;\n")?;
             }

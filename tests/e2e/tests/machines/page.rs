@@ -20,12 +20,11 @@ const ENGINE: &str = "/etc/hsm-engine/engine.toml";
 /// The password that [`Machine::follow_doc_section`] types.
 const TYPED: &str = "correct horse battery staple";
 
-/// Delays `network-online.target`. A service that does not wait for it can still bind its address.
-const SLOW_NETWORK: &str = "[Unit]\nBefore=network-online.target\n\
-    [Service]\nType=oneshot\nRemainAfterExit=yes\n\
-    ExecStart=sh -c 'test -e /run/first-boot || sleep 2; ip address replace 127.0.0.1/8 dev lo'\n\
-    ExecStop=ip address delete 127.0.0.1/8 dev lo\n\
-    [Install]\nWantedBy=multi-user.target\n";
+/// Units that remove the addresses early in the boot, and add them late, as DHCP does.
+const SLOW_NETWORK: [(&str, &str, &str); 2] = [
+    ("down", "DefaultDependencies=no\nBefore=sysinit.target", "ip address del 127.0.0.1/8 dev lo"),
+    ("up", "Before=network-online.target", "sleep 2; ip address add 127.0.0.1/8 dev lo"),
+];
 
 /// Returns the first block in `language` below `heading`, even if it is not a [`Step`].
 fn block(heading: &str, language: &str) -> &'static str {
@@ -47,8 +46,14 @@ fn install_package(machine: &Machine, name: &str, user: &str) {
 }
 
 fn slow_down_the_network(machine: &Machine) {
-    machine.write(Path::new("/etc/systemd/system/addresses.service"), SLOW_NETWORK);
-    machine.run("touch /run/first-boot && systemctl enable --now addresses").success();
+    for (name, order, command) in SLOW_NETWORK {
+        let unit = format!(
+            "[Unit]\n{order}\n[Service]\nType=oneshot\nRemainAfterExit=yes\n\
+             ExecStart=sh -c '{command}'\n[Install]\nWantedBy=multi-user.target\n"
+        );
+        machine.write(Path::new(&format!("/etc/systemd/system/network-{name}.service")), &unit);
+        machine.run(&format!("systemctl enable network-{name}")).success();
+    }
 }
 
 /// Fails if the service came up only by retrying.

@@ -76,6 +76,7 @@ impl Example {
             (Some("hsm-kms"), _) | (None, "kms-transit.md") => Reader::Kms,
             (Some("hsm"), _) => Reader::Pkcs11,
             (_, "setup.md" | "first-site.md") if !self.text.contains("[[site]]") => return None,
+            _ if self.text.contains("\nweb-server = ") => return None,
             _ => Reader::Proxy,
         })
     }
