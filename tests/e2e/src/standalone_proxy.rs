@@ -88,6 +88,14 @@ impl StandaloneProxy {
         run(&mut self.command("check"))
     }
 
+    /// Replaces a text in the configuration, and runs `hsm-proxy reload`.
+    pub fn reload(&self, old: &str, new: &str) -> CommandOutput {
+        let file = self.directory.join("proxy.toml");
+        let text = fs::read_to_string(&file).expect("a started proxy");
+        crate::front::replace(&file, text.replace(old, new));
+        run(&mut self.command("reload"))
+    }
+
     /// Returns the body of a page of the admin listener.
     pub fn page(&self, path: &str) -> String {
         admin_page(self.admin, path)

@@ -78,8 +78,12 @@ fn a_ticket_does_not_outlive_the_classical_certificate() {
     let roots = fixture.roots(&["pq-root", "ec-root"]);
     let config =
         Arc::new(hsm_e2e::tls::client().with_root_certificates(roots).with_no_client_auth());
+    let mut site = fixture.site("both", &["pq", "ec"], "");
+    fixture.serve(&site);
     for (chains, resumes) in [(&["pq", "ec"][..], false), (&["ec", "pq"], true), (&["pq"], false)] {
-        fixture.serve(&fixture.site("both", chains, ""));
+        // No restart: a new process can serve before it has fetched the ticket keys.
+        let previous = std::mem::replace(&mut site, fixture.site("both", chains, ""));
+        fixture.proxy.reload(&previous, &site).success();
         let name = "both.example.org".try_into().unwrap();
         let client = ClientConnection::new(Arc::clone(&config), name).unwrap();
         let mut tls = StreamOwned::new(client, TcpStream::connect(fixture.address()).unwrap());
