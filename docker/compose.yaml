@@ -36,7 +36,7 @@ x-confined: &confined
 
 x-engine: &engine
   <<: *confined
-  image: localhost/hsm-engine:0.4.0
+  image: localhost/hsm-engine:0.5.0
   user: "991:990"               # the sockets belong to the proxy's group
   network_mode: none
   tmpfs: [/tmp]                 # for the sessions of `hsm login`
@@ -112,7 +112,7 @@ services:
 
   proxy:
     <<: *confined
-    image: localhost/hsm-proxy:0.4.0
+    image: localhost/hsm-proxy:0.5.0
     build: *build
     command: [hsm-proxy, run, --config, /etc/hsm/site/proxy.toml]
     healthcheck:

@@ -71,7 +71,7 @@ jobs:
       image: rust:1.95-bookworm
       # vgdb needs ptrace to wake an idle program.
       options: --init --cap-add SYS_PTRACE
-    timeout-minutes: 45
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
       - run: cargo xtask bench instructions

@@ -23,10 +23,6 @@ pub(crate) const LIBRARY: &str = "hsm-pkcs11";
 /// minutes to compile.
 pub(crate) const CONTROLLER: &str = "hsm-gateway";
 
-/// The option of cargo that optimizes the controller, which the release profile does not do.
-pub(crate) const OPTIMIZED_CONTROLLER: &str =
-    r#"--config=profile.release.package.hsm-gateway.opt-level="z""#;
-
 /// With transparent huge pages for its allocator, rustc is about 7 % faster.
 pub(crate) const RUSTC_ALLOCATOR: (&str, &str) = ("MALLOC_CONF", "thp:always,metadata_thp:always");
 
@@ -171,24 +167,20 @@ impl Workspace {
             packages.iter().partition(|package| [LIBRARY, CONTROLLER].contains(package));
         let groups = std::iter::once(programs.as_slice()).chain(separate.chunks(1));
         for packages in groups.filter(|packages| !packages.is_empty()) {
-            build(self.cargo(&["build", "--release", "--locked", OPTIMIZED_CONTROLLER]), packages)?;
+            build(self.cargo(&["build", "--release", "--locked"]), packages)?;
         }
         Ok(())
     }
 
-    /// Builds the programs of these packages with a profile. Returns their directory.
+    /// Builds the programs of these packages as the README does. Returns their directory.
     ///
     /// Cargo resolves features for the selected packages. Selecting binaries among the default
     /// members instead gives every choice of programs the same features, so nothing is rebuilt.
-    pub fn build_with_profile(
-        &self,
-        profile: &str,
-        packages: &[&'static str],
-    ) -> Result<PathBuf, Error> {
-        let mut command = self.cargo(&["build", "--locked", "--profile", profile]);
+    pub fn build_production(&self, packages: &[&'static str]) -> Result<PathBuf, Error> {
+        let mut command = self.cargo(&["build", "--locked", "--release"]);
         command.args(packages.iter().flat_map(|package| ["--bin", artifact_name(package)]));
         run(command, "the build")?;
-        Ok(self.target.join(profile))
+        Ok(self.release())
     }
 
     /// Builds these packages for release with an additional compiler flag, in a separate target

@@ -46,7 +46,7 @@ pub enum Error {
     UnknownScenario { name: String, known: String },
     #[error("invalid report from the client: {0}")]
     LoadReport(String),
-    #[error("more instructions than in {}: {regressions}. If that is intended: cargo xtask bench \
+    #[error("the counts differ from {}: {regressions}. If that is intended: cargo xtask bench \
              instructions --accept", baseline.display())]
     Regression { baseline: PathBuf, regressions: String },
     #[error(

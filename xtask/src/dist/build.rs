@@ -10,7 +10,7 @@ use super::architecture::Architecture;
 use super::revision::Revision;
 use super::{files, package};
 use crate::bench::TrainingLoad;
-use crate::cargo::{CONTROLLER, LIBRARY, OPTIMIZED_CONTROLLER, llvm_tool};
+use crate::cargo::{CONTROLLER, LIBRARY, llvm_tool};
 use crate::error::Error;
 use crate::process::{output_of, run};
 use crate::release::{self, copy_programs};
@@ -110,7 +110,6 @@ impl<'a> Builder<'a> {
         path.push(env::var_os("PATH").unwrap_or_default());
         let mut cargo = Command::new(self.tools.join("cargo-zigbuild"));
         cargo.current_dir(&self.revision.sources).args(["zigbuild", "--release", "--locked"]);
-        cargo.arg(OPTIMIZED_CONTROLLER);
         cargo.args(["--target", &format!("{target}.{GLIBC}"), "--target-dir"]).arg(&directory);
         cargo.args(crates.iter().flat_map(|name| ["--package", name]));
         cargo.env("PATH", path).env("CARGO_ENCODED_RUSTFLAGS", rustflags.join("\x1f"));

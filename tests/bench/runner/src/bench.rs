@@ -400,6 +400,9 @@ impl Bench {
         if matches!(self.benchmark, Benchmark::Pkcs11 | Benchmark::Device | Benchmark::All) {
             tools::require_program("softhsm2-util", "softhsm2")?;
         }
+        if self.benchmark == Benchmark::Instructions {
+            tools::require_load_tools()?;
+        }
         if self.benchmark == Benchmark::Streams {
             tools::require_stream_peers()?;
         }
@@ -408,7 +411,7 @@ impl Bench {
             Some(directory) => directory.clone(),
             // A PGO profile differs between runs, and so would the instruction counts.
             None if self.benchmark == Benchmark::Instructions => {
-                workspace.build_with_profile("light", self.benchmark.packages())?
+                workspace.build_production(self.benchmark.packages())?
             }
             None => {
                 release::build(&workspace, self.benchmark.packages(), &workspace.shipped())?;

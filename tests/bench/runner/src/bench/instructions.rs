@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -25,8 +26,9 @@ use xtask::error::Error;
 use xtask::process::output_of;
 use xtask::tools;
 
-/// Allowed increase over the baseline. Scheduling and hash seeds cause less variation than this.
-const TOLERANCE: f64 = 0.05;
+/// Allowed change from the baseline. Scheduling and hash seeds cause less variation than this. A
+/// large gain must be recorded, or its later loss would go unnoticed.
+const TOLERANCE: RangeInclusive<f64> = -0.10..=0.05;
 
 /// The path of the baseline in the repository.
 const BASELINE: &str = "loadtest/instructions.json";
@@ -360,10 +362,10 @@ fn table(before: &InstructionCounts, now: &InstructionCounts) -> String {
     text
 }
 
-/// Lists the operations that take more instructions than before. Programs that are barely involved
+/// Lists the operations whose change exceeds the tolerance. Programs that are barely involved
 /// in an operation are ignored, because a timer could look like a regression.
 fn regressions(before: &InstructionCounts, now: &InstructionCounts) -> Vec<String> {
-    const MIN_INSTRUCTIONS: u64 = 50_000;
+    const MIN_INSTRUCTIONS: u64 = 10_000;
     let mut regressions = Vec::new();
     for (operation, programs) in before {
         for (program, &before) in programs {
@@ -371,7 +373,7 @@ fn regressions(before: &InstructionCounts, now: &InstructionCounts) -> Vec<Strin
                 continue;
             };
             let change = change(before, now);
-            if before.max(now) >= MIN_INSTRUCTIONS && change > TOLERANCE {
+            if before.max(now) >= MIN_INSTRUCTIONS && !TOLERANCE.contains(&change) {
                 regressions.push(format!("{operation}, {program}: {:+.1} %", change * 100.0));
             }
         }
@@ -391,7 +393,8 @@ mod tests {
     #[test]
     fn more_than_the_tolerance_is_a_regression() {
         let before = instruction_counts(100_000);
-        for (now, regresses) in [(50_000, false), (104_900, false), (105_100, true)] {
+        for (now, regresses) in [(89_900, true), (90_100, false), (104_900, false), (105_100, true)]
+        {
             assert_eq!(
                 !regressions(&before, &instruction_counts(now)).is_empty(),
                 regresses,
