@@ -8,15 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keycore_client::Error;
-use keycore_link::{Machine, Seen};
+use keycore_link::{Machine, Seen, device};
+use keycore_service::{log, manual, metrics};
 use keycore_store::{
     ArchivedRecord, Carried, Change, Changes, Commit, CommitError, CommitId, GroupTag, Head,
     IndexTag, Inventory, Kind, Record, RecordId, Revision, StoreError,
 };
 use keycore_wire::{
-    About, CreateObject, DeleteObject, Done, Effect, KeyAlgorithm, KeyId, KeyLabel, KeyTemplate,
-    ListObjects, ObjectInfo, ObjectPage, Operation, Ping, PublicKeyReply, Repeat, ReplaceObject,
-    Reply, Row, SignatureScheme, Words,
+    About, CreateObject, DeleteObject, DeviceName, DeviceStatus, Done, Effect, KeyAlgorithm, KeyId,
+    KeyLabel, KeyTemplate, ListObjects, ObjectInfo, ObjectPage, Operation, Ping, PublicKeyReply,
+    Repeat, ReplaceObject, Reply, Row, SignatureScheme, Words,
 };
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::SigningKey;
@@ -127,6 +128,11 @@ implement! {
         open(&self, _: &str) -> io::Result<(Box<dyn Read>, u64)>;
         remove(&self, _: &str) -> io::Result<()>;
     }
+    keycore_engine::Devices {
+        call(&self, _: &DeviceName, _: device::Request) -> Result<device::Answer, device::Failure>;
+        report_wrong_signature(&self, _: &DeviceName, _: &device::KeyReference, _: bool);
+        statuses(&self) -> Vec<DeviceStatus>;
+    }
     keycore_store::Archive {
         begin_export(&mut self) -> Result<Inventory, StoreError>;
         export(&mut self, _: Option<(Kind, RecordId)>, _: usize)
@@ -195,6 +201,10 @@ impl hsm_kms_records::Record for Consumer {
     }
 }
 
+impl metrics::Buckets<1> for Consumer {
+    const BOUNDS: &'static [u64; 1] = &[1];
+}
+
 mod store_link {
     use hsm_store_link::{Decided, Look, SharedStore, Unreachable};
     use tokio::sync::mpsc::Sender;
@@ -225,10 +235,13 @@ mod store_link {
     }
 }
 
-async fn consumer<T: Operation>(operation: &T) {
+async fn consumer<T: Operation, D: serde::Deserializer<'static>>(operation: &T) {
     let client: &mut keycore_client::blocking::Client = any();
     let _: Result<T::Reply, Error> = client.call(operation);
     let _: Result<T::Reply, Error> = client.call_until(operation, any());
+    let _: Result<T::Reply, Error> = client.call_in_contact(operation);
+    let _: Result<T::Reply, Error> = client.call_without_backoff(operation);
+    client.call_batch(&[], any(), |_: usize, _| {});
     client.call_together(&[], any(), |_: usize, _| {});
     let _ = keycore_client::blocking::SmallRequest::of(operation);
     let pool: &keycore_client::Pool = any();
@@ -236,11 +249,13 @@ async fn consumer<T: Operation>(operation: &T) {
     let _: Result<(T::Reply, usize), Error> = pool.call_attributed(operation, any()).await;
     let _ = keycore_client::read_password(io::empty());
     let _ = keycore_client::Members::new(None, []);
-    let _ = keycore_client::TlsFiles::default().or_from_variables(|_| None);
+    let _ = keycore_client::TlsFiles::default().or_from_variables(|_| None).or_from_env(|_| None);
 
     let _: Result<Reply, _> = keycore_wire::decode_reply::<T>(&[]).map(Into::into);
     let _: Result<(), ()> = keycore_wire::frame::append(any(), 1, |_| Ok(()));
     let _: About<'_> = any::<About<'_>>().saying("text").once_done(Some(&Done), |_| "text");
+    let _ = any::<About<'_>>().with_details("text").with_reply_details(Some(&Done), |_| "text");
+    let _ = keycore_wire::Refusal::device_unavailable(any::<&DeviceName>(), "text");
     let _: String = any::<Words<'_>>().print(|_| [0; 32]);
     let _: Option<Consumer> = keycore_link::decode(&[]);
     let _ = keycore_link::frame(&Consumer);
@@ -249,11 +264,18 @@ async fn consumer<T: Operation>(operation: &T) {
     let _ = hsm_proxy::Handler::new(|_, _| any());
     let _ = handshake_fiber::Fiber::new(any(), async {});
     let _ = handshake_fiber::wait(async {});
+    let _: &dyn std::alloc::GlobalAlloc =
+        &handshake_fiber::WipingAllocator::new(std::alloc::System);
+    let _: io::Result<u32> = tcp_send_queue::unacknowledged(any::<&std::net::TcpStream>());
     let _ = any::<hsm_loadtest::Drill>().run(|_| {});
+    let _ = any::<hsm_loadtest::Drill>().run_with(any(), |_| {});
+    let _ = any::<hsm_loadtest::DrillArgs>().run(any(), None, |_| {});
+    let _ = hsm_certs::sort_chain(&[[0]], &[]);
     let _ = hsm_certs::in_order(&[[0]], &[]);
     let _ = hsm_certs::ServerNames::new([]);
 
     let _ = any::<keycore_audit::Log>().checkpoint(any(), 0, |_| None);
+    let _ = any::<keycore_audit::ManagementWriter>().update(any(), 0, 0, any(), |_| None);
     let _: Result<_, keycore_secmem::SecmemError> = keycore_secmem::Key32::fill_with(|_| Ok(()));
     let _ = keycore_backup::BackupReader::peek(io::empty());
     let mut reader: keycore_backup::BackupReader = any();
@@ -262,4 +284,44 @@ async fn consumer<T: Operation>(operation: &T) {
     let mut writer = keycore_backup::BackupWriter::new(Consumer, any(), &[]).unwrap();
     let _ = writer.add(any());
     let _ = writer.finish();
+
+    let _: io::Result<std::fs::File> = keycore_files::open("path");
+    let _: io::Result<std::fs::File> = keycore_files::open_regular("path", any());
+    let _: io::Result<Vec<u8>> = keycore_files::read("path", 0);
+    let _: io::Result<_> = keycore_files::read_secret("path", 0);
+    let _: io::Result<String> = keycore_files::read_to_string("path", 0);
+    let _ = keycore_files::TomlError::new::<Consumer>("text", any());
+    let _: Option<String> = keycore_files::correction("text", 0..1, "message", |_| Ok(()));
+    let _: Result<(), keycore_files::LoadError<()>> = keycore_files::load_config(any(), |_| Ok(()));
+    let _: Option<&str> = keycore_files::nearest("word", ["known"]);
+    let _: Result<u8, D::Error> = keycore_files::whole_number::<0, 1, D, u8>(any());
+    let _: String = keycore_files::shell_quote("word");
+
+    log::print_error("text");
+    let _: Result<String, D::Error> = log::deserialize_filter(any::<D>());
+    let _: std::process::ExitCode = any::<manual::Manual>().run::<hsm_loadtest::Cli>();
+    let _: Result<(), _> = any::<manual::Manual>().try_run::<hsm_loadtest::Cli>();
+    let _: hsm_loadtest::Cli = manual::parse_with_version("1");
+    let _: Result<hsm_loadtest::Cli, _> = manual::try_parse_with_version("1");
+    let family: &mut metrics::Family<'_> = any();
+    family.value(1);
+    family.series(&[("name", "value")], 1);
+    let histogram = metrics::Histogram::<Consumer, 1>::default();
+    histogram.observe(Duration::ZERO);
+    histogram.observe_micros(0_u64);
+    histogram.merge(&histogram);
+    histogram.write(&[("name", "value")], family);
+    let _: bool = histogram.is_empty();
+
+    type Stored = hsm_kms_records::Stored<Consumer>;
+    let _: Option<Result<Stored, _>> = Stored::among(&[]).chain(Stored::from_objects(&[])).next();
+    let _: ReplaceObject = any::<Stored>().replacement();
+    fields!(Stored { object: keycore_wire::ObjectId, record: Consumer });
+
+    let module: &hsm_pkcs11_core::Module = any();
+    let _: Result<(Vec<u8>, Option<Vec<u8>>), _> =
+        module.wrap_key_with(0, any(), None, 0, 0, || None);
+    let _: Result<Option<[u8; 12]>, _> = module.begin_encryption(0, any(), 0, || None);
+    let _: Result<(), _> = module.with_session_data(0, |_| ());
+    let _: Result<(), _> = module.remember(0, |_| ());
 }

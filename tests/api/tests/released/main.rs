@@ -84,6 +84,7 @@ mod crates {
     mod keycore_service;
     mod keycore_store;
     mod keycore_wire;
+    mod tcp_send_queue;
 }
 
 mod traits {
