@@ -24,7 +24,7 @@ use super::scale::resident_kib;
 use xtask::error::Error;
 use xtask::process::Server;
 
-const SIZES: [u64; 4] = [10, 1_000, 100_000, 1_000_000];
+const SIZES: [u64; 5] = [10, 1_000, 10_000, 100_000, 1_000_000];
 
 /// The only site that is used to warm up connections and allocators. All others stay cold.
 const WARM_UP_SITE: u64 = 0;
