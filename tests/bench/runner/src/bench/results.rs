@@ -229,6 +229,12 @@ impl Comparison {
                 latency(|latency| latency.p50_ms),
                 latency(|latency| latency.p99_ms)
             );
+            let costs = server.costs();
+            if costs.len() > 1 {
+                for (program, micros) in costs {
+                    let _ = writeln!(text, "  {program}: {micros:.0} µs of CPU time each");
+                }
+            }
             if let Some(bytes) = server.compressed_bytes {
                 let _ = writeln!(text, "  compresses to {bytes} bytes");
             }
@@ -242,6 +248,16 @@ impl Comparison {
             };
             text.push_str(&verdict);
             text.push('\n');
+        }
+        if let [_, baseline, peers @ ..] = &self.servers[..]
+            && baseline.kind == Kind::Baseline
+        {
+            for peer in peers {
+                let ratios = baseline.ratios_to(peer);
+                let interval = Interval::of_median(ratios.clone());
+                let ratio = median(ratios);
+                let _ = writeln!(text, "baseline: {ratio:.2} times {} ({interval})", peer.name);
+            }
         }
         text
     }
@@ -402,6 +418,17 @@ pub(crate) mod tests {
             ),
             "{table}"
         );
+    }
+
+    #[test]
+    fn the_baseline_is_compared_directly_with_each_peer() {
+        let mut comparison = sample().comparisons.remove(0);
+        assert!(!comparison.table().contains("baseline:"));
+        comparison.servers[1].kind = Kind::Baseline;
+        let table = comparison.table();
+        let expected = format!("baseline: 2.27 times {} (2.00 to 2.50)", Kind::Nginx.name());
+        assert!(table.contains(&expected), "{table}");
+        assert!(table.contains("  engine: 2500 µs"), "{table}");
     }
 
     #[test]
