@@ -18,12 +18,15 @@ use serde_json::json;
 
 use super::cores::{Cores, check_cpu_time_accounting, version_of};
 use super::results::{now, write_json};
-use super::{Bench, machine};
+use super::{Bench, machine, select};
 use xtask::cargo::Workspace;
 use xtask::error::Error;
 use xtask::kms_stack::{KmsStack, SOCKET};
 use xtask::process::HelperProgram;
 use xtask::tools::pypi;
+
+/// The scenario of [`outage`]. The others are the operations of [`throughput`].
+const XKS: &str = "xks";
 
 pub(super) fn run(
     bench: &Bench,
@@ -31,6 +34,10 @@ pub(super) fn run(
     workspace: &Workspace,
     cores: &Cores,
 ) -> Result<(), Error> {
+    let scenarios = ["encrypt", "decrypt", XKS].map(|name| (name, name));
+    let mut operations = select(scenarios.into(), &bench.scenario)?;
+    let has_xks = operations.contains(&XKS);
+    operations.retain(|name| *name != XKS);
     check_cpu_time_accounting()?;
     let bao = pypi::kms::programs(workspace.target())?.join("bao");
     let scratch = tempfile::Builder::new().prefix("hsm-bench-").tempdir()?;
@@ -38,6 +45,8 @@ pub(super) fn run(
     let timestamp = now();
     let version = version_of(&bao, "version");
     println!("comparing with {version}");
+    let throughput = throughput::measure(&settings, &bao, &operations)?;
+    let outage = if has_xks { outage::measure(&settings)? } else { Vec::new() };
     let results = json!({
         "when": timestamp,
         "machine": machine::describe(workspace.root()),
@@ -45,8 +54,8 @@ pub(super) fn run(
         "seconds": bench.seconds,
         "concurrency": bench.concurrency_or_default(),
         "xks-rate": bench.rate,
-        "throughput": throughput::measure(&settings, &bao)?,
-        "outage": outage::measure(&settings)?,
+        "throughput": throughput,
+        "outage": outage,
     });
     let name = format!("kms-{}", timestamp.replace([':', '-'], ""));
     write_json(&bench.report_directory(workspace.root()), &name, &results)

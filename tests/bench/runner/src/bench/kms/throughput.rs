@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::openbao::OpenBao;
 use super::{Settings, report};
 use crate::bench::cores::cpu_time;
+use crate::bench::interval::Interval;
 use crate::bench::results::median;
 use xtask::error::Error;
 
@@ -28,12 +29,19 @@ pub(super) struct Throughput {
 
 impl Throughput {
     /// Compares within each round, where both servers ran under the same conditions.
-    fn ratio_to(&self, other: &Self) -> f64 {
-        median(self.per_cpu_second.iter().zip(&other.per_cpu_second).map(|(a, b)| a / b).collect())
+    fn ratios_to(&self, other: &Self) -> Vec<f64> {
+        self.per_cpu_second.iter().zip(&other.per_cpu_second).map(|(a, b)| a / b).collect()
     }
 }
 
-pub(super) fn measure(settings: &Settings<'_>, bao: &Path) -> Result<Vec<Throughput>, Error> {
+pub(super) fn measure(
+    settings: &Settings<'_>,
+    bao: &Path,
+    operations: &[&'static str],
+) -> Result<Vec<Throughput>, Error> {
+    if operations.is_empty() {
+        return Ok(Vec::new());
+    }
     let (mut stack, _) = settings.start("throughput", 2)?;
     let [token, access_key] = ["transit", "kms"].map(|api| stack.cluster.access_key(api));
     let token = token?;
@@ -53,13 +61,14 @@ pub(super) fn measure(settings: &Settings<'_>, bao: &Path) -> Result<Vec<Through
             Peer::openbao("OpenBao, file audit device", &audited),
         ]
     };
-    let mut results = ["encrypt", "decrypt"].map(|operation| {
+    let results = operations.iter().map(|&operation| {
         peers.each_ref().map(|peer| Throughput {
             server: peer.name,
             operation,
             per_cpu_second: vec![],
         })
     });
+    let mut results: Vec<_> = results.collect();
     for round in 1..=settings.bench.rounds {
         for (series, peer) in
             results.iter_mut().flat_map(|per_server| per_server.iter_mut().zip(&peers))
@@ -79,8 +88,12 @@ pub(super) fn measure(settings: &Settings<'_>, bao: &Path) -> Result<Vec<Through
     for per_server @ [.., unaudited, audited] in &results {
         for series @ Throughput { server, operation, per_cpu_second } in per_server {
             let rate = median(per_cpu_second.clone());
-            let [unaudited, audited] = [unaudited, audited].map(|other| series.ratio_to(other));
-            println!("| {operation} | {server} | {rate:.0} | {unaudited:.2} | {audited:.2} |");
+            let [unaudited, audited] = [unaudited, audited].map(|other| {
+                let ratios = series.ratios_to(other);
+                let interval = Interval::of_median(ratios.clone());
+                format!("{:.2} ({interval})", median(ratios))
+            });
+            println!("| {operation} | {server} | {rate:.0} | {unaudited} | {audited} |");
         }
     }
     Ok(results.into_iter().flatten().collect())
