@@ -25,6 +25,18 @@ ExecStart=/bin/touch /passed
 ExecStopPost=/bin/sh -c 'test -e /passed || journalctl --lines=30 --unit="hsm-*"'
 StandardOutput=append:/check.log
 END
-"${container[@]}" --boot -- --unit=check.service >"$SCRATCH/console" 2>&1 || true
-cat "$root/check.log" || cat "$SCRATCH/console"
-[ -e "$root/passed" ]
+
+boot() {
+    rm -f "$root"/{passed,check.log}
+    "${container[@]}" --boot -- --unit=check.service >"$SCRATCH/console" 2>&1 || true
+    cat "$root/check.log" || cat "$SCRATCH/console"
+    [ -e "$root/passed" ]
+}
+
+boot
+if [ "$1" = second-boot.sh ]; then
+    # This time, systemd starts all enabled units before the check.
+    sed -i '/^\[Unit]/a Wants=multi-user.target\nAfter=multi-user.target' \
+        "$root/etc/systemd/system/check.service"
+    boot
+fi

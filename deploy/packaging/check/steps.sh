@@ -23,9 +23,13 @@ site_serves() {
     [ "$page" = 'the site behind' ]
 }
 
-set_up_site() {
+start_upstream() {
     echo 'the site behind' >/srv/index.html
     busybox httpd -p 127.0.0.1:3000 -h /srv
+}
+
+set_up_site() {
+    start_upstream
     hsm setup --answers /check/answers.toml "$@" &>/root/setup || { cat /root/setup; false; }
     site_serves
 }

@@ -48,6 +48,7 @@ pub(super) fn run_all(revision: &Revision, out: &Path, suite: &str) -> Result<()
         "binaries.sh",
         "boot.sh packages.sh deb",
         "boot.sh packages.sh rpm",
+        "boot.sh second-boot.sh",
         "boot.sh reboots.sh",
         "boot.sh reboots.sh links",
         "boot.sh tarball.sh",
