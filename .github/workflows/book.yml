@@ -1,8 +1,9 @@
-# Publishes the manual. In the repository's settings, the source of Pages must be GitHub Actions.
+# Builds the manual, and publishes it once Pages is enabled: see "Releases" in CONTRIBUTING.md.
 name: Book
 on:
   push:
     branches: [main]
+  workflow_dispatch:
 permissions:
   contents: read
 concurrency: book
@@ -28,6 +29,7 @@ jobs:
 
   publish:
     needs: build
+    if: github.event.repository.has_pages
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
