@@ -2,8 +2,8 @@
 #
 #   docker compose up
 #
-# The first run builds the images and creates the cluster. See docs/deploy.md for the variables
-# below, for rootless Docker, and for creating the cluster by hand.
+# The first run builds the images, or pulls them from HSM_REGISTRY, and creates the cluster. See
+# docs/deploy.md for the variables below, for rootless Docker, and for creating the cluster by hand.
 
 # All clones on a machine share this project and its keys, unless they set COMPOSE_PROJECT_NAME.
 name: hsm-proxy
@@ -19,16 +19,18 @@ x-health: &health
   timeout: 10s
   start_period: 1m
 
-x-build: &build
-  context: ..
-  dockerfile: docker/Dockerfile
+x-builder: &builder
+  file: images.yaml
+  service: builder${HSM_REGISTRY:+-from-registry}
 
 x-logging: &logging             # by default, Docker never rotates a container's log
   driver: json-file
   options: { max-size: 10m, max-file: "5" }
 
 x-confined: &confined
-  pull_policy: never
+  extends:
+    file: images.yaml
+    service: image${HSM_REGISTRY:+-from-registry}
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -36,7 +38,7 @@ x-confined: &confined
 
 x-engine: &engine
   <<: *confined
-  image: localhost/hsm-engine:0.5.0
+  image: ${HSM_REGISTRY:-localhost}/hsm-engine:0.5.0
   user: "991:990"               # the sockets belong to the proxy's group
   network_mode: none
   tmpfs: [/tmp]                 # for the sessions of `hsm login`
@@ -69,7 +71,7 @@ services:
 
   engine:
     <<: *engine
-    build: *build
+    extends: *builder
     command: [sh, /files/engine.sh, run]
     healthcheck:
       <<: *health
@@ -112,8 +114,8 @@ services:
 
   proxy:
     <<: *confined
-    image: localhost/hsm-proxy:0.5.0
-    build: *build
+    image: ${HSM_REGISTRY:-localhost}/hsm-proxy:0.5.0
+    extends: *builder
     command: [hsm-proxy, run, --config, /etc/hsm/site/proxy.toml]
     healthcheck:
       <<: *health

@@ -1,8 +1,8 @@
 # All values with their defaults. See docs/deploy.md.
 
 image:
-  # The registry with the images from `cargo xtask images`, such as registry.example.org/hsm. With
-  # "localhost", the images must be preloaded on each node.
+  # The registry with the images of a release or of `cargo xtask images`, such as
+  # registry.example.org/hsm. With "localhost", the images must be preloaded on each node.
   registry: localhost
   # The chart's appVersion if empty.
   tag: ""

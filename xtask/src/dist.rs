@@ -53,7 +53,7 @@ pub(crate) struct Dist {
     #[arg(long, group = "existing_packages")]
     check: bool,
     /// The release of Debian for --check.
-    #[arg(long, value_name = "NAME", default_value = "bullseye", requires = "check")]
+    #[arg(long, value_name = "NAME", default_value = "bookworm", requires = "check")]
     suite: String,
     /// Build the packages again from a clone in another directory, and compare them.
     #[arg(long, group = "existing_packages")]
