@@ -259,7 +259,10 @@ impl Benchmark {
     /// Returns the scenarios with these names, or all scenarios.
     fn select_scenarios(self, names: &[String]) -> Result<Vec<&'static Scenario>, Error> {
         // These select among their own operations.
-        if matches!(self, Self::Instructions | Self::Memory | Self::Overload | Self::Page) {
+        if matches!(
+            self,
+            Self::Instructions | Self::Kms | Self::Memory | Self::Overload | Self::Page
+        ) {
             return Ok(Vec::new());
         }
         select(self.scenarios().into_iter().map(|it| (it.name, it)).collect(), names)
