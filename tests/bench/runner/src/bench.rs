@@ -183,7 +183,7 @@ enum Benchmark {
     /// Signatures through an engine's socket, compared with aws-lc-rs in process.
     Engine,
     /// Signatures through the PKCS#11 library, from programs and from nginx, compared with SoftHSM;
-    /// and searches among 100,000 keys.
+    /// AES-GCM, alone with `--scenario aes-gcm`; and searches among 100,000 keys.
     Pkcs11,
     /// Start-up time and memory of an engine with 10³ to 10⁶ keys. The largest store takes a
     /// quarter of an hour to fill.
@@ -264,6 +264,9 @@ impl Benchmark {
             Self::Instructions | Self::Kms | Self::Memory | Self::Overload | Self::Page
         ) {
             return Ok(Vec::new());
+        }
+        if self == Self::Pkcs11 {
+            return select(vec![(pkcs11::AES_GCM, ())], names).map(|_| Vec::new());
         }
         select(self.scenarios().into_iter().map(|it| (it.name, it)).collect(), names)
     }

@@ -74,7 +74,7 @@ impl Signers {
                 .collect::<Result<Vec<u64>, String>>()
         })?;
         Ok(json!({
-            "signatures": counts.iter().sum::<u64>(),
+            "operations": counts.iter().sum::<u64>(),
             "seconds": started.elapsed().as_secs_f64(),
             "cpu_seconds": cpu_time()?.saturating_sub(before).as_secs_f64(),
         }))
@@ -114,6 +114,6 @@ fn sign_until(
     Ok(signatures)
 }
 
-fn cpu_time() -> BenchResult<Duration> {
+pub(crate) fn cpu_time() -> BenchResult<Duration> {
     Ok(clock_gettime(ClockId::ProcessCPUTime).try_into()?)
 }

@@ -5,6 +5,7 @@
 //! stdin, so that it can interleave the signers that it compares. These print one line per turn.
 //! xtask also pins the program to cores and measures its CPU time.
 
+mod aes_gcm;
 mod cluster;
 mod library;
 mod machines;
@@ -68,6 +69,14 @@ enum Command {
         algorithm: Algorithm,
         #[arg(long)]
         threads: usize,
+    },
+    /// Encrypts or decrypts 32 KiB with AES-256-GCM through a PKCS#11 library, in turns.
+    AesGcm {
+        direction: aes_gcm::Direction,
+        #[arg(long)]
+        library: PathBuf,
+        #[arg(long)]
+        pin: String,
     },
     /// Searches for single keys through the PKCS#11 library, among those that `fill` generated.
     Searches {
@@ -203,6 +212,10 @@ fn run(command: &Command) -> BenchResult<Value> {
         Command::Library { library, pin, algorithm, threads } => {
             let mut signers = Signers::new(library, pin, *algorithm, *threads)?;
             run_turns(|time| signers.run_for(time))
+        }
+        Command::AesGcm { direction, library, pin } => {
+            let sessions = library::log_in(library, pin, 1)?;
+            run_turns(|time| aes_gcm::run_for(&sessions[0], *direction, time))
         }
         Command::Searches { engine, library, keys } => searches::measure(engine, library, *keys),
         Command::Latency { engine, algorithm, count } => latency(engine, *algorithm, *count),

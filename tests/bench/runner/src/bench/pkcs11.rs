@@ -1,6 +1,6 @@
 //! `cargo xtask bench pkcs11`: compares our PKCS#11 library and its engines with SoftHSM.
 //!
-//! It first measures searches among many keys, with our library only.
+//! It first measures the CPU time of AES-GCM, and, with our library only, searches among many keys.
 //!
 //! It then measures signatures by one process with one and with many threads, on all cores. The
 //! libraries alternate quickly, because the speed of a shared machine varies. Finally it measures
@@ -28,6 +28,9 @@ use xtask::process::HelperProgram;
 /// Minimum rate, as a multiple of SoftHSM's.
 const MIN_SPEEDUP: f64 = 3.0;
 
+/// The scenario that measures only AES-GCM, and writes no report.
+pub(super) const AES_GCM: &str = "aes-gcm";
+
 const ALGORITHMS: [&str; 2] = ["p256", "rsa2048"];
 const THREADS: [u16; 3] = [1, 8, 64];
 
@@ -42,13 +45,29 @@ struct Results {
     searches: Searches,
     signatures: Vec<SignatureRates>,
     nginx: Comparison,
+    aes_gcm: Vec<CipherRates>,
 }
 
-/// The signature rates for one algorithm and thread count, as medians of all turns.
+/// The rates of one thread that encrypts or decrypts 32 KiB.
+#[derive(Debug, Serialize)]
+struct CipherRates {
+    direction: &'static str,
+    #[serde(flatten)]
+    rates: Rates,
+}
+
+/// The signature rates for one algorithm and thread count.
 #[derive(Debug, Serialize)]
 struct SignatureRates {
     algorithm: &'static str,
     threads: u16,
+    #[serde(flatten)]
+    rates: Rates,
+}
+
+/// The rates of both libraries, as medians of all turns.
+#[derive(Debug, Serialize)]
+struct Rates {
     ours: Rate,
     softhsm: Rate,
     /// Medians of the ratios of consecutive turns.
@@ -62,13 +81,21 @@ struct Rate {
     per_cpu_second: f64,
 }
 
-/// A program that signs through a library on request.
+/// A program that signs or encrypts through a library on request.
 struct Signer {
     program: HelperProgram,
     engines: Option<Pid>,
 }
 
 pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) -> Result<(), Error> {
+    let testbed = Testbed::new(programs, cores)?;
+    let aes_gcm = aes_gcm(bench, &Settings { on_all_cores: true, ..testbed.settings() })?;
+    print!("\n{}", cipher_table(&aes_gcm));
+    drop(testbed);
+    if bench.scenario.iter().any(|name| name == AES_GCM) {
+        return Ok(());
+    }
+
     let searches = Searches::measure(bench.keys.unwrap_or(100_000), programs, cores)?;
     print!("\n{}", searches.table());
 
@@ -102,8 +129,14 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
         }
     }
     println!("\n{}", nginx.table());
-    let results =
-        Results { timestamp: now(), machine: machine::describe(root), searches, signatures, nginx };
+    let results = Results {
+        timestamp: now(),
+        machine: machine::describe(root),
+        searches,
+        signatures,
+        nginx,
+        aes_gcm,
+    };
     write_json(&bench.report_directory(root), "pkcs11", &results)
 }
 
@@ -113,45 +146,59 @@ fn signatures(bench: &Bench, settings: &Settings<'_>) -> Result<Vec<SignatureRat
     let mut rows = Vec::new();
     for algorithm in ALGORITHMS {
         for threads in THREADS {
-            let mut ours = Signer::start(settings, &ours, algorithm, threads)?;
-            let mut softhsm = Signer::start(settings, &softhsm, algorithm, threads)?;
-            let mut our_rates = Vec::new();
-            let mut softhsm_rates = Vec::new();
-            // The first turn of each is only a warm-up.
-            for turn in 0..=u64::from(bench.seconds) * 1000 / TURN_MILLIS {
-                let rates = (ours.run_turn()?, softhsm.run_turn()?);
-                if turn > 0 {
-                    our_rates.push(rates.0);
-                    softhsm_rates.push(rates.1);
-                }
-            }
-            let ratios: Vec<_> = our_rates
-                .iter()
-                .zip(&softhsm_rates)
-                .map(|(ours, theirs)| ours.ratio_to(theirs))
-                .collect();
-            rows.push(SignatureRates {
-                algorithm,
-                threads,
-                ours: Rate::median(&our_rates),
-                softhsm: Rate::median(&softhsm_rates),
-                ratio: Rate::median(&ratios),
-            });
+            let arguments =
+                ["library", "--algorithm", algorithm, "--threads", &threads.to_string()];
+            let rates = compare(bench, settings, &ours, &softhsm, &arguments)?;
+            rows.push(SignatureRates { algorithm, threads, rates });
         }
     }
     Ok(rows)
 }
 
+fn aes_gcm(bench: &Bench, settings: &Settings<'_>) -> Result<Vec<CipherRates>, Error> {
+    let softhsm = Token::softhsm(settings)?.ok_or(Error::MissingTool("softhsm2"))?;
+    let ours = Token::ours(settings)?;
+    let mut rows = Vec::new();
+    for direction in ["encrypt", "decrypt"] {
+        let rates = compare(bench, settings, &ours, &softhsm, &["aes-gcm", direction])?;
+        rows.push(CipherRates { direction, rates });
+    }
+    Ok(rows)
+}
+
+/// Runs `hsm-bench-signatures` with these arguments on both tokens, in alternating turns.
+fn compare(
+    bench: &Bench,
+    settings: &Settings<'_>,
+    ours: &Token,
+    softhsm: &Token,
+    arguments: &[&str],
+) -> Result<Rates, Error> {
+    let mut ours = Signer::start(settings, ours, arguments)?;
+    let mut softhsm = Signer::start(settings, softhsm, arguments)?;
+    let mut our_rates = Vec::new();
+    let mut softhsm_rates = Vec::new();
+    // The first turn of each is only a warm-up.
+    for turn in 0..=u64::from(bench.seconds) * 1000 / TURN_MILLIS {
+        let rates = (ours.run_turn()?, softhsm.run_turn()?);
+        if turn > 0 {
+            our_rates.push(rates.0);
+            softhsm_rates.push(rates.1);
+        }
+    }
+    let ratios: Vec<_> =
+        our_rates.iter().zip(&softhsm_rates).map(|(ours, theirs)| ours.ratio_to(theirs)).collect();
+    Ok(Rates {
+        ours: Rate::median(&our_rates),
+        softhsm: Rate::median(&softhsm_rates),
+        ratio: Rate::median(&ratios),
+    })
+}
+
 impl Signer {
-    fn start(
-        settings: &Settings<'_>,
-        token: &Token,
-        algorithm: &str,
-        threads: u16,
-    ) -> Result<Self, Error> {
+    fn start(settings: &Settings<'_>, token: &Token, arguments: &[&str]) -> Result<Self, Error> {
         let mut command = Command::new(settings.programs.join("hsm-bench-signatures"));
-        command.args(["library", "--pin", PIN, "--algorithm", algorithm]);
-        command.args(["--threads", &threads.to_string(), "--library"]).arg(&token.library);
+        command.args(arguments).args(["--pin", PIN, "--library"]).arg(&token.library);
         token.set_environment(&mut command);
         Ok(Self { program: HelperProgram::start(command)?, engines: token.engines() })
     }
@@ -165,10 +212,10 @@ impl Signer {
         let number = |name: &str| {
             report[name].as_f64().ok_or_else(|| Error::LoadReport(format!("{name} is missing")))
         };
-        let signatures = number("signatures")?;
+        let operations = number("operations")?;
         Ok(Rate {
-            per_second: signatures / number("seconds")?,
-            per_cpu_second: signatures / (number("cpu_seconds")? + engine_seconds),
+            per_second: operations / number("seconds")?,
+            per_cpu_second: operations / (number("cpu_seconds")? + engine_seconds),
         })
     }
 }
@@ -195,12 +242,28 @@ fn table(rows: &[SignatureRates]) -> String {
          |{}\n",
         "---|".repeat(7)
     );
-    for SignatureRates { algorithm, threads, ours, softhsm, ratio } in rows {
+    for SignatureRates { algorithm, threads, rates: Rates { ours, softhsm, ratio } } in rows {
         let verdict = if ratio.per_second >= MIN_SPEEDUP { "met" } else { "**not met**" };
         text += &format!(
             "| {algorithm} | {threads} | {:.0} | {:.0} | {:.2} | {MIN_SPEEDUP}: {verdict} | \
              {:.2} times |\n",
             ours.per_second, softhsm.per_second, ratio.per_second, ratio.per_cpu_second
+        );
+    }
+    text
+}
+
+fn cipher_table(rows: &[CipherRates]) -> String {
+    let mut text = String::from(
+        "| AES-GCM of 32 KiB | ours, µs of CPU | SoftHSM | times SoftHSM's CPU time |\n\
+         |---|---|---|---|\n",
+    );
+    for CipherRates { direction, rates: Rates { ours, softhsm, ratio } } in rows {
+        text += &format!(
+            "| {direction} | {:.0} | {:.0} | {:.2} |\n",
+            1e6 / ours.per_cpu_second,
+            1e6 / softhsm.per_cpu_second,
+            ratio.per_cpu_second.recip()
         );
     }
     text
