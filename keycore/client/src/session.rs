@@ -7,10 +7,9 @@
 use keycore_wire::frame::{FrameError, HEADER, MAX_FRAME, MAX_HELLO_FRAME};
 use keycore_wire::{
     Hello, HelloReply, Limits, Login, Operation, Refusal, ReplyError, Resume, SessionGrant,
-    VERSION, decode_reply, encode_request,
+    VERSION, WipedVec, decode_reply, encode_request,
 };
 use slab::Slab;
-use zeroize::Zeroizing;
 
 use crate::identity::FreshLogin;
 
@@ -262,8 +261,8 @@ impl<T> Session<T> {
 }
 
 /// Encodes a request into a buffer that is zeroized on drop.
-pub(crate) fn encode<O: Operation>(operation: &O) -> Zeroizing<Vec<u8>> {
-    let mut body = Zeroizing::new(Vec::with_capacity(512));
+pub(crate) fn encode<O: Operation>(operation: &O) -> WipedVec {
+    let mut body = WipedVec::from(Vec::with_capacity(512));
     // Only a bug in `keycore-wire` can make this fail. The engine refuses the empty body.
     let _ = encode_request(operation, &mut body);
     body

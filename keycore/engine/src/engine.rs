@@ -76,7 +76,8 @@ impl Engine {
     }
 
     /// Handles the body of one request frame. Cheap requests are answered immediately, and with
-    /// [`LoopLoad::Idle`] so are RSA-2048 signatures. All other requests become a job.
+    /// [`LoopLoad::Idle`] so are RSA-2048 signatures and long AES requests. All others become a
+    /// job.
     pub fn begin(
         &self,
         connection: &mut Connection,

@@ -28,6 +28,7 @@ mod secret;
 mod session;
 mod sign_algorithm;
 mod usage_option;
+mod wipe;
 mod wrap_algorithm;
 
 pub use algorithm::{KeyAlgorithm, KeyClass, MAX_GENERIC_SECRET, SignatureScheme, UnknownCode};
@@ -45,7 +46,7 @@ pub use message::description::{Approved, AuditDescription, Described, Target, Te
 pub use message::operations::{Action, Cost, Effect, Health, Recorded, Request, Row, Rule};
 pub use message::ops::*;
 pub use message::reply::{Reply, ReplyContent, ReplyError, decode_reply};
-pub use message::request::{Done, Operation, Repeat, encode_request};
+pub use message::request::{Done, Operation, Repeat, encode_request, request_len};
 pub use names::{
     AcmeName, AcmeText, DeviceKeyUri, DeviceName, InvalidName, KeyLabel, UserName, ZoneName,
 };
@@ -55,6 +56,7 @@ pub use secret::Secret;
 pub use session::{Role, UnixMillis};
 pub use sign_algorithm::{HashAlgorithm, SignAlgorithm};
 pub use usage_option::UsageOption;
+pub use wipe::{WipedVec, wipe_slice, wipe_vec};
 pub use wrap_algorithm::{AES_KW_PKCS5, Oaep, WrapAlgorithm};
 
 /// The former name of [`AuditDescription`].

@@ -3,7 +3,9 @@
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
-use zeroize::{Zeroize, Zeroizing};
+use zeroize::Zeroizing;
+
+use crate::wipe::{WipedVec, wipe_vec};
 
 /// Bytes that must not be printed, and are wiped when dropped.
 ///
@@ -35,9 +37,15 @@ impl From<Zeroizing<Vec<u8>>> for Secret {
     }
 }
 
+impl From<Secret> for WipedVec {
+    fn from(mut secret: Secret) -> Self {
+        core::mem::take(&mut secret.0).into()
+    }
+}
+
 impl Drop for Secret {
     fn drop(&mut self) {
-        self.0.zeroize();
+        wipe_vec(&mut self.0);
     }
 }
 

@@ -37,6 +37,7 @@ mod vendor;
 
 pub use config::single_user::SingleUserLogins;
 pub use fault::{Fault, Result};
+pub use keycore_wire::WipedVec;
 pub use level::Level;
 pub use mechanism::counter_kdf::{CounterKdf, KdfInput};
 pub use mechanism::table::MechanismInfo;

@@ -8,7 +8,7 @@ use cryptoki_sys::{
     CKF_MESSAGE_SIGN, CKF_MESSAGE_VERIFY, CKF_SIGN, CKF_VERIFY, CKR_ENCRYPTED_DATA_INVALID,
     CKR_MECHANISM_INVALID, CKR_OPERATION_NOT_INITIALIZED,
 };
-use zeroize::Zeroizing;
+use keycore_wire::WipedVec;
 
 use self::cipher::{Cipher, CipherOutput, Direction, Length};
 use self::data::Data;
@@ -46,7 +46,7 @@ pub(crate) enum Operation {
     Decrypted {
         /// The ciphertext of a single-part decryption.
         single_part: Option<Vec<u8>>,
-        result: Zeroizing<Vec<u8>>,
+        result: WipedVec,
     },
     Messages(Messages),
 }

@@ -19,8 +19,7 @@ mod message;
 use cryptoki_sys::{
     CK_BBOOL, CK_NOTIFY, CK_ULONG, CK_UTF8CHAR, CKR_BUFFER_TOO_SMALL, CKR_GENERAL_ERROR,
 };
-use hsm_pkcs11_core::{BufferLen, Fault, Output, Result};
-use zeroize::Zeroizing;
+use hsm_pkcs11_core::{BufferLen, Fault, Output, Result, WipedVec};
 
 pub(crate) use attributes::Attributes;
 pub(crate) use initialization::Initialization;
@@ -282,7 +281,7 @@ impl Buffer<u8> {
             Output::Needs(length) => self.report_required_len(length).map(|()| false),
             Output::Bytes(bytes) if bytes.len() <= buffer_len.unwrap_or(0) => {
                 // The bytes may be a plaintext.
-                let bytes = Zeroizing::new(bytes);
+                let bytes = WipedVec::from(bytes);
                 // SAFETY: the bytes fit, as checked above.
                 unsafe { copy(&bytes, self.0) };
                 self.write_len(bytes.len());

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use keycore_wire::{Effect, Operation};
+use keycore_wire::{Effect, Operation, WipedVec, request_len};
 use zeroize::Zeroizing;
 
 use super::Client;
@@ -15,7 +15,7 @@ const MAX_BATCHED_LEN: usize = 1024;
 
 /// A request that can be batched: a small, repeatable key operation.
 pub struct SmallRequest {
-    pub(super) body: Zeroizing<Vec<u8>>,
+    pub(super) body: WipedVec,
     pub(super) secret: bool,
 }
 
@@ -26,8 +26,8 @@ impl SmallRequest {
         if T::ROW.effect != Effect::Use || !info.repeatable || !info.quick {
             return None;
         }
-        let body = encode(operation);
-        (body.len() <= MAX_BATCHED_LEN).then_some(Self { body, secret: info.secret })
+        (request_len(operation)? <= MAX_BATCHED_LEN)
+            .then(|| Self { body: encode(operation), secret: info.secret })
     }
 }
 

@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keycore_wire::{Blame, HelloReply, Ping, Refusal, SessionGrant, StoreHealth};
+use keycore_wire::{Blame, HelloReply, Ping, Refusal, SessionGrant, StoreHealth, WipedVec};
 use zeroize::Zeroizing;
 
 use super::batch::SmallRequest;
@@ -51,7 +51,7 @@ enum Received {
     Nothing,
     Hello(HelloReply),
     Login(Result<SessionGrant, Refusal>),
-    Reply(Tag, Zeroizing<Vec<u8>>),
+    Reply(Tag, WipedVec),
 }
 
 impl Connection {
@@ -203,7 +203,7 @@ impl Connection {
         info: OperationInfo,
         deadline: Instant,
         silence_limit: Duration,
-    ) -> Result<Zeroizing<Vec<u8>>, RequestError> {
+    ) -> Result<WipedVec, RequestError> {
         self.calls += 1;
         let tag = Tag::Call(self.calls);
         match self.session.request(tag, body, info.secret) {
@@ -268,9 +268,9 @@ impl Connection {
                 .checked_add(silence_limit)
                 .map_or(deadline, |limit| limit.min(deadline));
             match self.drive(until)? {
-                Received::Reply(Tag::Call(call), body) if call >= first => {
+                Received::Reply(Tag::Call(call), mut body) if call >= first => {
                     let index = usize::try_from(call - first).unwrap_or(usize::MAX);
-                    on_reply(index, body);
+                    on_reply(index, Zeroizing::new(core::mem::take(&mut *body)));
                     pending -= 1;
                     pinged = false;
                 }
@@ -372,7 +372,7 @@ impl Connection {
             Event::Hello(hello) => Received::Hello(hello),
             Event::LoggedIn(grant) => Received::Login(Ok(grant)),
             Event::LoginRefused(refusal) => Received::Login(Err(refusal)),
-            Event::Reply { tag, body } => Received::Reply(tag, Zeroizing::new(body.to_vec())),
+            Event::Reply { tag, body } => Received::Reply(tag, WipedVec::from(body.to_vec())),
         }))
     }
 }

@@ -6,8 +6,8 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
+use keycore_wire::wipe_vec;
 use tokio::time::Instant;
-use zeroize::Zeroize;
 
 use super::dispatch::Dispatch;
 use crate::error::Error;
@@ -129,7 +129,7 @@ impl Call {
 
     fn wipe(&mut self) {
         if self.info.secret {
-            self.body.zeroize();
+            wipe_vec(&mut self.body);
         }
     }
 }
@@ -150,7 +150,7 @@ pub(super) struct Reply {
 impl Drop for Reply {
     fn drop(&mut self) {
         if self.is_secret {
-            self.body.zeroize();
+            wipe_vec(&mut self.body);
         }
     }
 }

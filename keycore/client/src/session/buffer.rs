@@ -3,7 +3,7 @@
 use core::ops::Range;
 
 use keycore_wire::frame::{self, FrameError, HEADER};
-use zeroize::Zeroize;
+use keycore_wire::{wipe_slice, wipe_vec};
 
 /// The initial buffer size. A proxy has a connection for each pair of worker and engine.
 const INITIAL_CAPACITY: usize = 2 * 1024;
@@ -39,7 +39,7 @@ impl ReadBuffer {
             if self.end == len || len < BATCH_CAPACITY {
                 let mut longer = vec![0; (len * 2).min(limit).max(len)];
                 longer[..len].copy_from_slice(&self.bytes);
-                core::mem::replace(&mut self.bytes, longer).zeroize();
+                wipe_vec(&mut core::mem::replace(&mut self.bytes, longer));
             }
         }
         &mut self.bytes[self.end..]
@@ -71,14 +71,14 @@ impl ReadBuffer {
 
     pub(super) fn wipe(&mut self, range: Range<usize>) {
         if let Some(bytes) = self.bytes.get_mut(range) {
-            bytes.zeroize();
+            wipe_slice(bytes);
         }
     }
 }
 
 impl Drop for ReadBuffer {
     fn drop(&mut self) {
-        self.bytes.zeroize();
+        wipe_vec(&mut self.bytes);
     }
 }
 
@@ -116,7 +116,7 @@ impl WriteBuffer {
         self.written = (self.written + bytes).min(self.bytes.len());
         if self.written == self.bytes.len() {
             if self.secret {
-                self.bytes.zeroize();
+                wipe_vec(&mut self.bytes);
                 self.secret = false;
             }
             self.bytes.clear();
@@ -136,7 +136,7 @@ impl WriteBuffer {
         let mut old = core::mem::replace(&mut self.bytes, bytes);
         self.written = 0;
         if self.secret {
-            old.zeroize();
+            wipe_vec(&mut old);
         }
     }
 }
@@ -144,7 +144,7 @@ impl WriteBuffer {
 impl Drop for WriteBuffer {
     fn drop(&mut self) {
         if self.secret {
-            self.bytes.zeroize();
+            wipe_vec(&mut self.bytes);
         }
     }
 }

@@ -4,8 +4,7 @@
 use std::io::{self, ErrorKind, Read, Write};
 
 use keycore_wire::frame::{self, Frame, FrameError};
-use keycore_wire::{MAX_RANDOM, Refusal, RefusalCode, Reply};
-use zeroize::Zeroize;
+use keycore_wire::{MAX_RANDOM, Refusal, RefusalCode, Reply, wipe_slice, wipe_vec};
 
 /// Received bytes that are not processed yet. The buffer grows only for a frame whose length has
 /// been checked.
@@ -40,7 +39,7 @@ impl Inbox {
     /// Wipes and drops the first `count` unread bytes.
     pub(crate) fn consume(&mut self, count: usize) {
         let end = (self.start + count).min(self.end);
-        self.bytes[self.start..end].zeroize();
+        wipe_slice(&mut self.bytes[self.start..end]);
         self.start = end;
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
@@ -79,11 +78,11 @@ impl Inbox {
         if new_len > self.bytes.len() {
             let mut larger = vec![0; new_len];
             larger[..unread].copy_from_slice(self.unread());
-            self.bytes.zeroize();
+            wipe_vec(&mut self.bytes);
             self.bytes = larger;
         } else if self.start > 0 {
             self.bytes.copy_within(self.start..self.end, 0);
-            self.bytes[unread.max(self.start)..self.end].zeroize();
+            wipe_slice(&mut self.bytes[unread.max(self.start)..self.end]);
         }
         (self.start, self.end) = (0, unread);
     }
@@ -91,7 +90,7 @@ impl Inbox {
 
 impl Drop for Inbox {
     fn drop(&mut self) {
-        self.bytes.zeroize();
+        wipe_vec(&mut self.bytes);
     }
 }
 
@@ -116,7 +115,7 @@ impl Outbox {
         self.append(id, result);
         if self.bytes.len() - start > frame::MAX_FRAME {
             tracing::error!("a reply exceeds the maximum frame size; sending an error instead");
-            self.bytes[start..].zeroize();
+            wipe_slice(&mut self.bytes[start..]);
             self.bytes.truncate(start);
             self.append(
                 id,
@@ -145,7 +144,7 @@ impl Outbox {
             }
             Err(error) => return Err(error),
         };
-        self.bytes[self.sent..self.sent + count].zeroize();
+        wipe_slice(&mut self.bytes[self.sent..self.sent + count]);
         self.sent += count;
         if self.unsent() == 0 {
             self.sent = 0;
@@ -175,7 +174,7 @@ impl Outbox {
         let unsent = self.unsent();
         let mut larger = Vec::with_capacity((unsent + Self::RESERVED_SPACE).next_power_of_two());
         larger.extend_from_slice(&self.bytes[self.sent..]);
-        self.bytes.zeroize();
+        wipe_vec(&mut self.bytes);
         self.bytes = larger;
         self.sent = 0;
     }
@@ -183,7 +182,7 @@ impl Outbox {
 
 impl Drop for Outbox {
     fn drop(&mut self) {
-        self.bytes.zeroize();
+        wipe_vec(&mut self.bytes);
     }
 }
 

@@ -112,7 +112,7 @@ pub(super) fn encrypt(
         return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
     require_pkcs1(&key, request.mechanism)?;
-    if context.must_defer(&key, key.is_slow(), request.data) {
+    if context.must_defer_cipher(&key, request.data) {
         return Ok(OperationOutcome::Deferred(Cost::Signature));
     }
     if context.query.is_dry_run {
@@ -139,7 +139,7 @@ pub(super) fn decrypt(
         return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
     require_pkcs1(&key, request.mechanism)?;
-    if context.must_defer(&key, key.is_slow(), request.data) {
+    if context.must_defer_cipher(&key, request.data) {
         return Ok(OperationOutcome::Deferred(Cost::Signature));
     }
     if context.query.is_dry_run {

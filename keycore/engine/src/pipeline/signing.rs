@@ -209,6 +209,12 @@ impl Context<'_> {
                 || needs_approval(self.query.request, &key.info))
     }
 
+    /// Like [`Self::must_defer`], but an idle loop runs AES on data of any length: that costs less
+    /// than copying the data to a worker and waking it.
+    pub(super) fn must_defer_cipher(&self, key: &LoadedKey, data: &[u8]) -> bool {
+        self.must_defer(key, key.is_slow(), if self.is_loop_idle() { &[] } else { data })
+    }
+
     /// Runs `work` with the key's secret material. If the key requires approvals, they are checked
     /// first, and consumed before the result is returned. If `work` fails, they are not consumed.
     pub(super) fn with_material<T>(

@@ -4,8 +4,7 @@ use core::time::Duration;
 
 use keycore_link::device::{self, Failure};
 pub use keycore_wire::Cost;
-use keycore_wire::{DeviceName, KeyId, Refusal, Reply, Request, SpkiSha256};
-use zeroize::Zeroizing;
+use keycore_wire::{DeviceName, KeyId, Refusal, Reply, Request, SpkiSha256, WipedVec};
 
 use crate::session::{Caller, SessionChange};
 
@@ -73,7 +72,7 @@ pub type Leisure = LoopLoad;
 /// A request for a worker thread. It owns a copy of the request's bytes, which is wiped when it is
 /// dropped.
 pub struct Job {
-    pub(crate) body: Zeroizing<Vec<u8>>,
+    pub(crate) body: WipedVec,
     pub(crate) caller: Caller,
     pub(crate) cost: Cost,
     pub(crate) tls_key: Option<SpkiSha256>,
@@ -84,7 +83,7 @@ pub struct Job {
 impl Job {
     pub(crate) fn new(body: &[u8], caller: Caller, cost: Cost) -> Self {
         Self {
-            body: Zeroizing::new(body.to_vec()),
+            body: WipedVec::from(body.to_vec()),
             caller,
             cost,
             tls_key: None,

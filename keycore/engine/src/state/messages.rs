@@ -6,8 +6,7 @@ use std::ops::Deref;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use keycore_wire::{MAX_UPLOADED_MESSAGE, RefusalCode, UploadMessage, UserId};
-use zeroize::Zeroize;
+use keycore_wire::{MAX_UPLOADED_MESSAGE, RefusalCode, UploadMessage, UserId, wipe_slice};
 
 use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
@@ -43,7 +42,7 @@ pub(crate) struct MessageBuffer(Vec<u8>);
 
 impl MessageBuffer {
     fn truncate(&mut self, length: usize) {
-        self.0[length..].zeroize();
+        wipe_slice(&mut self.0[length..]);
         self.0.truncate(length);
     }
 }

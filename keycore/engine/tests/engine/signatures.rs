@@ -7,8 +7,9 @@ use aws_lc_rs::signature::{
 use keycore_engine::LoopLoad;
 use keycore_wire::SignatureScheme as Scheme;
 use keycore_wire::{
-    Attributes, EcdsaEncoding, Hash, KeyAlgorithm, KeySelector, PublicKey, RefusalCode, Sign,
-    SignData, SignMechanism, Signer, TlsSign, TlsSignTimed, VerifyData, der,
+    Attributes, CipherMechanism, Decrypt, EcdsaEncoding, Encrypt, Hash, KeyAlgorithm, KeySelector,
+    PublicKey, RefusalCode, Sign, SignData, SignMechanism, Signer, TlsSign, TlsSignTimed,
+    VerifyData, der,
 };
 use p256::ecdsa::signature::Verifier;
 use p256::pkcs8::DecodePublicKey;
@@ -142,6 +143,24 @@ fn cheap_signatures_need_no_worker_once_the_key_is_cached() {
         web.loop_load = LoopLoad::Idle;
         let (third, inline) = web.call_and_report_inline(&request);
         assert_eq!((third.is_ok(), inline), (true, cheap_when_idle), "{algorithm}");
+    }
+}
+
+#[test]
+fn long_aes_requests_need_a_worker_unless_the_loop_is_idle() {
+    let (_world, replica) = World::active();
+    let mut web = replica.client_of("web");
+    let key = web.generate(KeyAlgorithm::Aes256, Attributes::ENCRYPT, "k").id;
+    let mechanism = CipherMechanism::AesGcm { aad: &[] };
+    let encrypt = Encrypt { key, mechanism, iv: &[], data: &[1; 4097] };
+    let sealed = web.call(&encrypt).unwrap();
+    let decrypt = Decrypt { key, mechanism, iv: &sealed.iv, data: &sealed.bytes };
+    for (load, expected) in [(LoopLoad::Busy, false), (LoopLoad::Idle, true)] {
+        web.loop_load = load;
+        let (encrypted, inline) = web.call_and_report_inline(&encrypt);
+        assert_eq!((encrypted.is_ok(), inline), (true, expected));
+        let (decrypted, inline) = web.call_and_report_inline(&decrypt);
+        assert_eq!((decrypted.unwrap().bytes.expose(), inline), (encrypt.data, expected));
     }
 }
 

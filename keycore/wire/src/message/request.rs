@@ -1,5 +1,6 @@
 //! Requests, their encoding, and the macro that expands the table of operations.
 
+use postcard::ser_flavors::{Flavor, Size};
 use serde::Serialize;
 
 use crate::message::operations::{Effect, Health, Recorded, Request, Row};
@@ -297,11 +298,37 @@ pub fn encode_request<T: Operation>(operation: &T, out: &mut Vec<u8>) -> Result<
     encode_content(operation, out).map_err(|_| ReplyError::Undecodable { operation: T::NAME })
 }
 
+/// Returns the number of bytes that [`encode_request`] appends, or `None` if it fails.
+pub fn request_len<T: Operation>(operation: &T) -> Option<usize> {
+    postcard::serialize_with_flavor(&(T::OPCODE, operation), Size::default()).ok()
+}
+
 pub(crate) fn encode_content<T: Serialize>(
     content: &T,
     out: &mut Vec<u8>,
 ) -> Result<(), postcard::Error> {
-    let taken = core::mem::take(out);
-    *out = postcard::to_extend(content, taken)?;
-    Ok(())
+    postcard::serialize_with_flavor(content, Appender(out))
+}
+
+/// Appends whole slices, where `postcard::to_extend` iterates over their bytes.
+struct Appender<'a>(&'a mut Vec<u8>);
+
+impl Flavor for Appender<'_> {
+    type Output = ();
+
+    #[inline]
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.push(byte);
+        Ok(())
+    }
+
+    #[inline]
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<()> {
+        Ok(())
+    }
 }

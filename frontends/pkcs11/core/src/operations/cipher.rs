@@ -10,9 +10,8 @@ use cryptoki_sys::{
 };
 use keycore_wire::{
     Attribute, CipherMechanism, Ciphertext, Decrypt, DecryptOaep, Encrypt, HashAlgorithm,
-    KeyAlgorithm, KeyId, MAX_CRYPTO_INPUT, Oaep, SignAlgorithm,
+    KeyAlgorithm, KeyId, MAX_CRYPTO_INPUT, Oaep, SignAlgorithm, WipedVec,
 };
-use zeroize::Zeroizing;
 
 use super::data::{SecretBuffer, check_length, multi_part_active};
 use super::engine::Engine;
@@ -106,7 +105,7 @@ pub(crate) enum Length {
 
 /// An output, with the IV if the engine generated one.
 pub(crate) struct CipherOutput {
-    pub(crate) bytes: Zeroizing<Vec<u8>>,
+    pub(crate) bytes: WipedVec,
     pub(crate) iv: Option<Vec<u8>>,
 }
 
@@ -239,11 +238,11 @@ impl Cipher {
     }
 
     /// Processes one part of the input, and returns its output.
-    pub(crate) fn add(&mut self, engine: &impl Engine, part: &[u8]) -> Result<Zeroizing<Vec<u8>>> {
+    pub(crate) fn add(&mut self, engine: &impl Engine, part: &[u8]) -> Result<WipedVec> {
         self.is_multi_part = true;
         if self.is_buffered() {
             self.buffered.add(part, self.max_input_len())?;
-            return Ok(Zeroizing::default());
+            return Ok(WipedVec::default());
         }
         let length = self.update_len(part.len());
         self.stream(engine, part, length, false)
@@ -275,18 +274,19 @@ impl Cipher {
         part: &[u8],
         length: usize,
         is_end: bool,
-    ) -> Result<Zeroizing<Vec<u8>>> {
+    ) -> Result<WipedVec> {
         let buffered = core::mem::take(&mut self.buffered);
         let joined;
         let data = if buffered.is_empty() {
             part
         } else {
-            joined = Zeroizing::new([&*buffered, part].concat());
+            joined = WipedVec::from([&*buffered, part].concat());
             &joined
         };
         let (mut ready, remainder) = data.split_at(length);
         self.buffered.add(remainder, BLOCK_LEN)?;
-        let mut out = Zeroizing::new(Vec::with_capacity(length + BLOCK_LEN));
+        let capacity = if length > MAX_REQUEST_LEN { length + BLOCK_LEN } else { 0 };
+        let mut out = WipedVec::from(Vec::with_capacity(capacity));
         while ready.len() > MAX_REQUEST_LEN {
             let (first, rest) = ready.split_at(MAX_REQUEST_LEN);
             self.send(engine, first, false, &mut out)?;
@@ -305,7 +305,7 @@ impl Cipher {
         engine: &impl Engine,
         data: &[u8],
         is_end: bool,
-        out: &mut Zeroizing<Vec<u8>>,
+        out: &mut WipedVec,
     ) -> Result<()> {
         let direction = self.direction;
         let key = self.key.engine_id()?;
@@ -338,8 +338,8 @@ impl Cipher {
                 if offset == 0 {
                     call_engine(engine, direction, key, CipherMechanism::AesCtr, &iv, data, out)?;
                 } else {
-                    let data = Zeroizing::new([&[0; BLOCK_LEN][..offset], data].concat());
-                    let mut padded_output = Zeroizing::new(Vec::with_capacity(length));
+                    let data = WipedVec::from([&[0; BLOCK_LEN][..offset], data].concat());
+                    let mut padded_output = WipedVec::default();
                     let mechanism = CipherMechanism::AesCtr;
                     call_engine(engine, direction, key, mechanism, &iv, &data, &mut padded_output)?;
                     out.extend_from_slice(padded_output.get(offset..).unwrap_or_default());
@@ -378,8 +378,7 @@ impl Cipher {
                 Some(hash) => CipherMechanism::RsaOaep { hash, label: oaep.label },
                 None => {
                     let plaintext = engine.call(&DecryptOaep { key: *id, oaep, data })?;
-                    let bytes = plaintext.bytes.expose().to_vec().into();
-                    return Ok(CipherOutput { bytes, iv: None });
+                    return Ok(CipherOutput { bytes: plaintext.bytes.into(), iv: None });
                 }
             },
         };
@@ -394,7 +393,7 @@ impl Cipher {
         iv: &[u8],
         data: &[u8],
     ) -> Result<CipherOutput> {
-        let mut bytes = Zeroizing::new(Vec::with_capacity(data.len() + TAG_LEN));
+        let mut bytes = WipedVec::default();
         let key = self.key.engine_id()?;
         let output = call_engine(engine, self.direction, key, mechanism, iv, data, &mut bytes)?;
         Ok(CipherOutput { bytes, iv: output.filter(|iv| !iv.is_empty()) })
@@ -592,6 +591,9 @@ fn check_type(mechanism: CipherMechanism<'_>, key: KeyAlgorithm) -> Result<()> {
 }
 
 /// Sends one request, and appends its output to `out`. Returns the IV of an encryption.
+///
+/// An `out` without capacity takes over the reply's buffer. For several requests, reserve the whole
+/// output first, because a reallocation would leave a copy behind.
 fn call_engine(
     engine: &impl Engine,
     direction: Direction,
@@ -601,16 +603,19 @@ fn call_engine(
     data: &[u8],
     out: &mut Vec<u8>,
 ) -> Result<Option<Vec<u8>>> {
-    match direction {
+    let (mut bytes, iv) = match direction {
         Direction::Encrypt => {
             let Ciphertext { iv, bytes } = engine.call(&Encrypt { key, mechanism, iv, data })?;
-            out.extend_from_slice(&bytes);
-            Ok(Some(iv))
+            (WipedVec::from(bytes), Some(iv))
         }
         Direction::Decrypt => {
-            let plaintext = engine.call(&Decrypt { key, mechanism, iv, data })?;
-            out.extend_from_slice(plaintext.bytes.expose());
-            Ok(None)
+            (engine.call(&Decrypt { key, mechanism, iv, data })?.bytes.into(), None)
         }
+    };
+    if out.capacity() == 0 {
+        *out = core::mem::take(&mut *bytes);
+    } else {
+        out.extend_from_slice(&bytes);
     }
+    Ok(iv)
 }

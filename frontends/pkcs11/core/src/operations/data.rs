@@ -5,8 +5,7 @@ use core::ops::Deref;
 use aws_lc_rs::digest;
 use cryptoki_sys::{CKR_DATA_LEN_RANGE, CKR_HOST_MEMORY, CKR_OPERATION_NOT_INITIALIZED};
 use keycore_evp::Hasher;
-use keycore_wire::{Hash, HashAlgorithm};
-use zeroize::Zeroizing;
+use keycore_wire::{Hash, HashAlgorithm, WipedVec};
 
 use crate::fault::{Fault, Result};
 
@@ -126,7 +125,7 @@ impl Deref for CompleteData<'_> {
 
 /// A buffer that is zeroized on drop and on reallocation.
 #[derive(Clone, Default)]
-pub(crate) struct SecretBuffer(Zeroizing<Vec<u8>>);
+pub(crate) struct SecretBuffer(WipedVec);
 
 impl SecretBuffer {
     /// Appends `part`, up to a total of `max` bytes.
@@ -138,7 +137,7 @@ impl SecretBuffer {
         let length = self.0.len() + part.len();
         check_length(length, max)?;
         if length > self.0.capacity() {
-            let mut larger = Zeroizing::new(Vec::new());
+            let mut larger = WipedVec::default();
             larger
                 .try_reserve_exact(length.next_power_of_two().min(max))
                 .map_err(|_| no_memory())?;

@@ -9,7 +9,7 @@ use aws_lc_rs::constant_time::verify_slices_are_equal;
 use cryptoki_sys::{CK_ULONG, CKR_ENCRYPTED_DATA_INVALID, CKR_GENERAL_ERROR};
 use ghash::GHash;
 use ghash::universal_hash::UniversalHash;
-use keycore_wire::MAX_CRYPTO_INPUT;
+use keycore_wire::{MAX_CRYPTO_INPUT, WipedVec};
 use zeroize::Zeroizing;
 
 use crate::fault::{Fault, Result};
@@ -44,16 +44,19 @@ impl Gcm {
     }
 
     /// Returns the ciphertext, followed by the tag.
-    pub(super) fn seal(&self, ctr: &impl Ctr, plaintext: &[u8]) -> Result<Zeroizing<Vec<u8>>> {
+    pub(super) fn seal(&self, ctr: &impl Ctr, plaintext: &[u8]) -> Result<WipedVec> {
         let ghash = ghash(ctr)?;
-        let output = self.gctr(ctr, &ghash, plaintext)?;
+        let mut output = self.gctr(ctr, &ghash, plaintext)?;
         let (mask, ciphertext) = output.split_at(BLOCK_LEN);
         let tag = self.tag(ghash, mask, ciphertext);
-        Ok([ciphertext, &tag[..self.tag_len]].concat().into())
+        // The tag fits into the space that the mask frees.
+        output.drain(..BLOCK_LEN);
+        output.extend_from_slice(&tag[..self.tag_len]);
+        Ok(output)
     }
 
     /// Returns the plaintext of a ciphertext that is followed by its tag.
-    pub(super) fn open(&self, ctr: &impl Ctr, sealed: &[u8]) -> Result<Zeroizing<Vec<u8>>> {
+    pub(super) fn open(&self, ctr: &impl Ctr, sealed: &[u8]) -> Result<WipedVec> {
         let invalid = || {
             let reason = "AES-GCM authentication failed: wrong key, IV, AAD, tag or ciphertext";
             Fault::new(CKR_ENCRYPTED_DATA_INVALID, reason)
@@ -61,18 +64,18 @@ impl Gcm {
         let length = sealed.len().checked_sub(self.tag_len).ok_or_else(invalid)?;
         let (ciphertext, tag) = sealed.split_at(length);
         let ghash = ghash(ctr)?;
-        let output = self.gctr(ctr, &ghash, ciphertext)?;
-        let (mask, plaintext) = output.split_at(BLOCK_LEN);
-        let expected = self.tag(ghash, mask, ciphertext);
+        let mut output = self.gctr(ctr, &ghash, ciphertext)?;
+        let expected = self.tag(ghash, &output[..BLOCK_LEN], ciphertext);
         verify_slices_are_equal(&expected[..self.tag_len], tag).map_err(|_| invalid())?;
-        Ok(plaintext.to_vec().into())
+        output.drain(..BLOCK_LEN);
+        Ok(output)
     }
 
     /// Returns the block that masks the tag, followed by the encrypted or decrypted data.
-    fn gctr(&self, ctr: &impl Ctr, ghash: &GHash, data: &[u8]) -> Result<Zeroizing<Vec<u8>>> {
+    fn gctr(&self, ctr: &impl Ctr, ghash: &GHash, data: &[u8]) -> Result<WipedVec> {
         const COUNTER_MASK: u128 = 0xffff_ffff;
-        let input = Zeroizing::new([&[0; BLOCK_LEN], data].concat());
-        let mut output = Zeroizing::new(Vec::with_capacity(input.len()));
+        let input = WipedVec::from([&[0; BLOCK_LEN], data].concat());
+        let mut output = WipedVec::default();
         let mut counter = u128::from_be_bytes(*self.pre_counter_block(ghash));
         let mut rest = &input[..];
         while !rest.is_empty() {
@@ -81,6 +84,10 @@ impl Gcm {
                 .min((MAX_CRYPTO_INPUT / BLOCK_LEN) as u128);
             let length = usize::try_from(blocks).unwrap_or(1) * BLOCK_LEN;
             let (chunk, next) = rest.split_at(length.min(rest.len()));
+            if !next.is_empty() {
+                // This allocates once, before the first of several requests.
+                output.reserve_exact(rest.len());
+            }
             ctr(&counter.to_be_bytes(), chunk, &mut output)?;
             counter = (counter & !COUNTER_MASK) | (counter.wrapping_add(blocks) & COUNTER_MASK);
             rest = next;
@@ -110,7 +117,7 @@ impl Gcm {
 
 /// Returns GHASH with the key's hash subkey.
 fn ghash(ctr: &impl Ctr) -> Result<GHash> {
-    let mut subkey = Zeroizing::new(Vec::with_capacity(BLOCK_LEN));
+    let mut subkey = WipedVec::default();
     ctr(&[0; BLOCK_LEN], &[0; BLOCK_LEN], &mut subkey)?;
     Ok(GHash::new(subkey[..].try_into().map_err(|_| wrong_reply())?))
 }

@@ -102,8 +102,8 @@ impl Messages {
         if buffer_len.is_none_or(|buffer_len| buffer_len < data.len()) {
             return Ok(Output::Needs(data.len()));
         }
-        let output = cipher.end(engine, Some(&[data, &parameter.tag].concat()))?;
-        Ok(Output::Bytes(output.bytes.to_vec()))
+        let mut output = cipher.end(engine, Some(&[data, &parameter.tag].concat()))?;
+        Ok(Output::Bytes(core::mem::take(&mut output.bytes)))
     }
 
     /// Signs a message.
@@ -155,12 +155,11 @@ fn seal(
     if buffer_len.is_none_or(|buffer_len| buffer_len < data.len()) {
         return Ok(Output::Needs(data.len()));
     }
-    let output = cipher.end(engine, Some(data))?;
+    let mut output = cipher.end(engine, Some(data))?;
     let tag_start = output.bytes.len().saturating_sub(parameter.tag.len());
-    let (ciphertext, tag) = output.bytes.split_at(tag_start);
     if parameter.generator != CKG_NO_GENERATE {
         parameter.iv = output.iv.unwrap_or_default();
     }
-    parameter.tag = tag.to_vec();
-    Ok(Output::Bytes(ciphertext.to_vec()))
+    parameter.tag = output.bytes.split_off(tag_start);
+    Ok(Output::Bytes(core::mem::take(&mut output.bytes)))
 }
