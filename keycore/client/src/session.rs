@@ -7,7 +7,7 @@
 use keycore_wire::frame::{FrameError, HEADER, MAX_FRAME, MAX_HELLO_FRAME};
 use keycore_wire::{
     Hello, HelloReply, Limits, Login, Operation, Refusal, ReplyError, Resume, SessionGrant,
-    VERSION, WipedVec, decode_reply, encode_request,
+    VERSION, WipedVec, decode_reply, encode_request, request_len,
 };
 use slab::Slab;
 
@@ -262,8 +262,9 @@ impl<T> Session<T> {
 
 /// Encodes a request into a buffer that is zeroized on drop.
 pub(crate) fn encode<O: Operation>(operation: &O) -> WipedVec {
-    let mut body = WipedVec::from(Vec::with_capacity(512));
-    // Only a bug in `keycore-wire` can make this fail. The engine refuses the empty body.
+    // A buffer that grew would leave a copy behind.
+    let mut body = WipedVec::from(Vec::with_capacity(request_len(operation).unwrap_or(0)));
+    // Only a bug in `keycore-wire` can make this fail. The engine refuses the incomplete body.
     let _ = encode_request(operation, &mut body);
     body
 }
