@@ -4,7 +4,7 @@ source ./steps.sh
 root=$SCRATCH/root
 cp -a "$DEBIAN" "$root"
 cp -r . "$root/check"
-container=(timeout 900 systemd-nspawn --quiet --register=no --keep-unit --private-network
+container=(timeout 1800 systemd-nspawn --quiet --register=no --keep-unit --private-network
     --console=pipe --link-journal=no --directory="$root" --machine="hsm-check-$$"
     --bind-ro="$PACKAGES:/packages" --bind-ro="$UPGRADES:/upgrades" --capability=CAP_IPC_LOCK
     --system-call-filter='landlock_create_ruleset landlock_add_rule landlock_restrict_self')

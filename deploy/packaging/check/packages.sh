@@ -11,8 +11,8 @@ if [ "$format" = deb ]; then
     remove() { dpkg --purge $names >/dev/null; }
 else
     # On Debian, rpm's database has no other packages, not even the C library.
-    install_from() { rpm --force-debian --nodeps -U --oldpackage "$1"/*_"$architecture.rpm"; }
-    remove() { rpm --force-debian --erase $names; }
+    install_from() { rpm --nodeps -U --oldpackage "$1"/*_"$architecture.rpm"; }
+    remove() { rpm --erase $names; }
 fi
 
 nothing_runs() {
