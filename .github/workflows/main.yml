@@ -16,10 +16,15 @@ jobs:
       # The second tier creates namespaces and mounts. Its container runtimes can't keep their
       # state on an overlay file system.
       options: --init --privileged --volume /tmp --volume /var/tmp --shm-size 2g
-    timeout-minutes: 90
+    # The scheduled run has the long tests at their full size.
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/tools
+      - name: Install Python 3.12, without which some tests would be skipped
+        run: |
+          micromamba create -qy -p /opt/python --override-channels -c conda-forge python=3.12
+          ln -s /opt/python/bin/python3.12 /usr/local/bin
       # One test traces a process that is not its child.
       - run: echo 0 > /proc/sys/kernel/yama/ptrace_scope
       - if: github.event_name == 'schedule'
