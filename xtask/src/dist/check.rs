@@ -15,7 +15,7 @@ use crate::tools;
 
 /// Programs, and their packages in Debian.
 const TOOLS: [(&str, &str); 5] = [
-    ("debootstrap", "debootstrap"),
+    ("mmdebstrap", "mmdebstrap"),
     ("systemd-nspawn", "systemd-container"),
     ("lintian", "lintian"),
     ("rpmlint", "rpmlint"),
@@ -25,6 +25,8 @@ const TOOLS: [(&str, &str); 5] = [
 /// Packages that the scripts need on top of a minimal Debian. busybox is the web server.
 const EXTRA_PACKAGES: &str =
     "--include=systemd,curl,busybox,logrotate,rpm,openssl,softhsm2,etcd-server";
+
+const DEFAULT_MIRROR: &str = "http://deb.debian.org/debian";
 
 pub(super) fn run_all(revision: &Revision, out: &Path, suite: &str) -> Result<(), Error> {
     let checksums = checksums::verify(out)?;
@@ -80,19 +82,22 @@ pub(super) fn run_all(revision: &Revision, out: &Path, suite: &str) -> Result<()
 }
 
 /// Returns a Debian root file system. It is cached for the next run; checks use copies of it.
+///
+/// debootstrap fails for Debian 13, because it does not order the pre-dependencies of cron.
 fn bootstrap(revision: &Revision, suite: &str) -> Result<PathBuf, Error> {
     // The name changes when a package is added.
     let root = revision.work.join(format!("debian-{suite}-{}", EXTRA_PACKAGES.split(',').count()));
     if !root.is_dir() {
-        println!("== debootstrap {suite}");
+        println!("== mmdebstrap {suite}");
         let scratch = revision.scratch()?;
         let temporary = scratch.path().join("root");
         files::make_directory(&temporary)?;
         // Use a mount namespace, so that a failure leaves no mounts behind.
-        let mut debootstrap = Command::new("unshare");
-        debootstrap.args(["--mount", "debootstrap", "--variant=minbase", EXTRA_PACKAGES, suite]);
-        debootstrap.arg(&temporary).args(std::env::var_os("DEBIAN_MIRROR"));
-        run(debootstrap, "debootstrap")?;
+        let mut mmdebstrap = Command::new("unshare");
+        mmdebstrap.args(["--mount", "mmdebstrap", "--variant=minbase", EXTRA_PACKAGES, suite]);
+        let mirror = std::env::var_os("DEBIAN_MIRROR").unwrap_or_else(|| DEFAULT_MIRROR.into());
+        mmdebstrap.arg(&temporary).arg(mirror);
+        run(mmdebstrap, "mmdebstrap")?;
         fs::rename(&temporary, &root).map_err(Error::file(&root))?;
     }
     Ok(root)
