@@ -262,7 +262,6 @@ impl<T> Session<T> {
 
 /// Encodes a request into a buffer that is zeroized on drop.
 pub(crate) fn encode<O: Operation>(operation: &O) -> WipedVec {
-    // A buffer that grew would leave a copy behind.
     let mut body = WipedVec::from(Vec::with_capacity(request_len(operation).unwrap_or(0)));
     // Only a bug in `keycore-wire` can make this fail. The engine refuses the incomplete body.
     let _ = encode_request(operation, &mut body);

@@ -57,14 +57,26 @@ mod tests {
 
     use super::*;
 
+    fn read(start: *const u8) -> [u8; 100] {
+        let memory = std::fs::File::open("/proc/self/mem").unwrap();
+        let mut content = [1; 100];
+        memory.read_exact_at(&mut content, start.expose_provenance() as u64).unwrap();
+        content
+    }
+
+    #[test]
+    fn a_long_reply_wipes_the_buffer_that_it_outgrows() {
+        let mut bytes = Vec::with_capacity(200);
+        bytes.resize(100, 7);
+        let outgrown = bytes.as_ptr();
+        let plaintext = crate::Plaintext { bytes: vec![8; 32_768].into() };
+        crate::Reply::encode(&Ok(plaintext.into()), &mut bytes);
+        assert!(!read(outgrown).windows(16).any(|window| window == [7; 16]));
+        assert!(bytes.starts_with(&[7; 100]) && bytes.ends_with(&[8; 32_768]));
+    }
+
     #[test]
     fn wiping_a_vector_covers_its_spare_capacity() {
-        let memory = std::fs::File::open("/proc/self/mem").unwrap();
-        let read = |start: *const u8| {
-            let mut content = [1; 100];
-            memory.read_exact_at(&mut content, start.expose_provenance() as u64).unwrap();
-            content
-        };
         let mut bytes = vec![7; 100];
         bytes.truncate(10);
         assert_eq!(read(bytes.as_ptr()), [7; 100]);

@@ -102,8 +102,8 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    /// Space reserved before a reply is encoded. Any reply with a secret fits, so encoding never
-    /// reallocates and leaves no copy of the secret behind.
+    /// Space reserved before a reply is encoded, so that its header never reallocates. For a longer
+    /// body, the encoder wipes the buffer that it outgrows.
     const RESERVED_SPACE: usize = MAX_RANDOM as usize + 512;
     /// A larger buffer is freed once everything in it is sent.
     const STANDARD_SIZE: usize = 16 * 1024;

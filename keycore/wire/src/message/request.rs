@@ -313,17 +313,30 @@ pub(crate) fn encode_content<T: Serialize>(
 /// Appends whole slices, where `postcard::to_extend` iterates over their bytes.
 struct Appender<'a>(&'a mut Vec<u8>);
 
+impl Appender<'_> {
+    /// `Vec` would not wipe its old allocation, which may hold the secret of an earlier reply.
+    #[cold]
+    fn grow(&mut self, additional: usize) {
+        let mut larger = Vec::with_capacity((self.0.len() + additional).max(2 * self.0.capacity()));
+        larger.extend_from_slice(self.0);
+        crate::wipe_vec(self.0);
+        *self.0 = larger;
+    }
+}
+
 impl Flavor for Appender<'_> {
     type Output = ();
 
     #[inline]
     fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.0.push(byte);
-        Ok(())
+        self.try_extend(&[byte])
     }
 
     #[inline]
     fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        if bytes.len() > self.0.capacity() - self.0.len() {
+            self.grow(bytes.len());
+        }
         self.0.extend_from_slice(bytes);
         Ok(())
     }
