@@ -69,7 +69,7 @@ mod tests {
         let mut bytes = Vec::with_capacity(200);
         bytes.resize(100, 7);
         let outgrown = bytes.as_ptr();
-        let plaintext = crate::Plaintext { bytes: vec![8; 32_768].into() };
+        let plaintext = crate::Plaintext { bytes: crate::Secret::new(vec![8; 32_768]) };
         crate::Reply::encode(&Ok(plaintext.into()), &mut bytes);
         assert!(!read(outgrown).windows(16).any(|window| window == [7; 16]));
         assert!(bytes.starts_with(&[7; 100]) && bytes.ends_with(&[8; 32_768]));
