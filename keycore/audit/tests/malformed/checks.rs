@@ -10,17 +10,20 @@ use keycore_audit::{Trust, VerifyError, read, verify};
 /// Length of a segment's header.
 pub(crate) const HEADER_LEN: usize = 56;
 
-/// Path of the first segment of replica 0 in the log directory `log`.
-pub(crate) fn first_segment(log: &Path) -> PathBuf {
-    log.join("engine-0").join("00000000000000000001.log")
+/// Path of the segment of replica 0 that starts with record `first`, in the log directory `log`.
+pub(crate) fn segment_path(log: &Path, first: u64) -> PathBuf {
+    log.join("engine-0").join(format!("{first:020}.log"))
 }
 
-/// Replaces the first segment by `bytes`. Either the log verifies, and its records are read with
+/// Makes `bytes` the only segment. Either the log verifies, and its records are read with
 /// consecutive numbers; or the verifier reports an error, and no record from the bad one on is
 /// returned.
 pub(crate) fn segment_verifies(log: &Path, bytes: &[u8]) -> bool {
     fs::create_dir_all(log.join("engine-0")).unwrap();
-    fs::write(first_segment(log), bytes).unwrap();
+    // A segment whose name contradicts its header would be refused unread.
+    let first = bytes.get(16..24).map_or(1, |first| u64::from_be_bytes(first.try_into().unwrap()));
+    let path = segment_path(log, first);
+    fs::write(&path, bytes).unwrap();
     let mut records = 0;
     let mut next = None;
     let read_result = read(log, None, 1, &mut |record| {
@@ -32,7 +35,9 @@ pub(crate) fn segment_verifies(log: &Path, bytes: &[u8]) -> bool {
         records += 1;
         next = record.sequence.checked_add(1);
     });
-    match (verify(log, Trust::default()), read_result) {
+    let verify_result = verify(log, Trust::default());
+    fs::remove_file(path).unwrap();
+    match (verify_result, read_result) {
         (Ok(report), Ok(again)) => {
             assert_eq!((report.records(), &report), (records, &again));
             true

@@ -59,7 +59,7 @@ fn sample_segment() -> (Vec<u8>, Vec<core::ops::Range<usize>>) {
         log.append(&entry(n)).unwrap();
     }
     log.sync().unwrap();
-    let bytes = fs::read(checks::first_segment(directory.path())).unwrap();
+    let bytes = fs::read(checks::segment_path(directory.path(), 1)).unwrap();
     let mut offset = checks::HEADER_LEN;
     let mut entries = Vec::new();
     while offset < bytes.len() {
