@@ -51,7 +51,8 @@ pub fn wipe_vec(bytes: &mut Vec<u8>) {
     optimization_barrier(allocation);
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use std::os::unix::fs::FileExt;
 
