@@ -172,15 +172,19 @@ impl Workspace {
         Ok(())
     }
 
-    /// Builds the programs of these packages as the README does. Returns their directory.
+    /// Builds the programs of these packages with a profile. Returns their directory.
     ///
     /// Cargo resolves features for the selected packages. Selecting binaries among the default
     /// members instead gives every choice of programs the same features, so nothing is rebuilt.
-    pub fn build_production(&self, packages: &[&'static str]) -> Result<PathBuf, Error> {
-        let mut command = self.cargo(&["build", "--locked", "--release"]);
+    pub fn build_with_profile(
+        &self,
+        profile: &str,
+        packages: &[&'static str],
+    ) -> Result<PathBuf, Error> {
+        let mut command = self.cargo(&["build", "--locked", "--profile", profile]);
         command.args(packages.iter().flat_map(|package| ["--bin", artifact_name(package)]));
         run(command, "the build")?;
-        Ok(self.release())
+        Ok(self.target.join(profile))
     }
 
     /// Builds these packages for release with an additional compiler flag, in a separate target

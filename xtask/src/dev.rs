@@ -103,7 +103,7 @@ impl Dev {
         let workspace = Workspace::find()?;
         let packages = [MAIN_PROGRAMS, others].concat();
         if self.release {
-            return workspace.build_production(&packages);
+            return workspace.build_with_profile("release", &packages);
         }
         workspace.build_debug(&packages)?;
         eprintln!(

@@ -97,7 +97,7 @@ impl Scan {
         let workspace = Workspace::find()?;
         let programs = match &self.programs {
             Some(programs) => programs.clone(),
-            None => workspace.build_production(&PACKAGES)?,
+            None => workspace.build_with_profile("release", &PACKAGES)?,
         };
         let is_selected = |scanner| self.scanner.is_none_or(|only| only == scanner);
         let testssl = if is_selected(Scanner::Testssl) { Some(tools::testssl()?) } else { None };

@@ -26,7 +26,9 @@ impl Soak {
         test::ensure(&workspace, &["faketime"])?;
         let programs = match &self.programs {
             Some(directory) => directory.canonicalize().map_err(Error::file(directory))?,
-            None => workspace.build_production(&["hsm-proxy", "hsm-engine", "hsm-cli"])?,
+            None => {
+                workspace.build_with_profile("release", &["hsm-proxy", "hsm-engine", "hsm-cli"])?
+            }
         };
         // nextest would stop the test after five minutes.
         let mut test = workspace.cargo_for(&["test", "--locked", "--test", "proxy"], &["hsm-e2e"]);

@@ -417,7 +417,7 @@ impl Bench {
             Some(directory) => directory.clone(),
             // A PGO profile differs between runs, and so would the instruction counts.
             None if self.benchmark == Benchmark::Instructions => {
-                workspace.build_production(self.benchmark.packages())?
+                workspace.build_with_profile("release", self.benchmark.packages())?
             }
             None => {
                 release::build(&workspace, self.benchmark.packages(), &workspace.shipped())?;

@@ -74,7 +74,7 @@ impl Signers {
                 .collect::<Result<Vec<u64>, String>>()
         })?;
         Ok(json!({
-            "operations": counts.iter().sum::<u64>(),
+            "signatures": counts.iter().sum::<u64>(),
             "seconds": started.elapsed().as_secs_f64(),
             "cpu_seconds": cpu_time()?.saturating_sub(before).as_secs_f64(),
         }))

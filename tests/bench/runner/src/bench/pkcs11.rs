@@ -212,7 +212,7 @@ impl Signer {
         let number = |name: &str| {
             report[name].as_f64().ok_or_else(|| Error::LoadReport(format!("{name} is missing")))
         };
-        let operations = number("operations")?;
+        let operations = number("signatures").or_else(|_| number("operations"))?;
         Ok(Rate {
             per_second: operations / number("seconds")?,
             per_cpu_second: operations / (number("cpu_seconds")? + engine_seconds),
