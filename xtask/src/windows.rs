@@ -167,7 +167,8 @@ fn lint(workspace: &Workspace, directory: &Path) -> Result<(), Error> {
     command.args(["--package", "hsm-ksp", "--package", "keycore-client"]);
     // Nothing is linked, so these values replace the build script that compiles AWS-LC.
     let links = Workspace::links_of("aws-lc-sys")?;
-    for output in ["rustc-cfg=['universal']", "include='unused'"] {
+    for output in ["rustc-cfg=['universal', 'aws_lc_has_native_private_seed']", "include='unused'"]
+    {
         command.arg(format!("--config=target.{target}.{links}.{output}"));
     }
     command.args(["--", "-D", "warnings"]);
