@@ -17,6 +17,7 @@ use serde::Serialize;
 use super::Bench;
 use super::client::Client;
 use super::cores::{Cores, cpu_time};
+use super::interval::Interval;
 use super::machine::{self, Machine};
 use super::peers::{Kind, PIN, Peer, Settings, Testbed, Token};
 use super::results::{Comparison, median, now, write_json};
@@ -72,6 +73,8 @@ struct Rates {
     softhsm: Rate,
     /// Medians of the ratios of consecutive turns.
     ratio: Rate,
+    /// The confidence interval of the ratio per CPU-second.
+    cpu_interval: Interval,
 }
 
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -192,6 +195,7 @@ fn compare(
         ours: Rate::median(&our_rates),
         softhsm: Rate::median(&softhsm_rates),
         ratio: Rate::median(&ratios),
+        cpu_interval: Interval::of_median(ratios.iter().map(|it| it.per_cpu_second).collect()),
     })
 }
 
@@ -242,11 +246,12 @@ fn table(rows: &[SignatureRates]) -> String {
          |{}\n",
         "---|".repeat(7)
     );
-    for SignatureRates { algorithm, threads, rates: Rates { ours, softhsm, ratio } } in rows {
+    for SignatureRates { algorithm, threads, rates } in rows {
+        let Rates { ours, softhsm, ratio, cpu_interval } = rates;
         let verdict = if ratio.per_second >= MIN_SPEEDUP { "met" } else { "**not met**" };
         text += &format!(
             "| {algorithm} | {threads} | {:.0} | {:.0} | {:.2} | {MIN_SPEEDUP}: {verdict} | \
-             {:.2} times |\n",
+             {:.2} times ({cpu_interval}) |\n",
             ours.per_second, softhsm.per_second, ratio.per_second, ratio.per_cpu_second
         );
     }
@@ -255,15 +260,17 @@ fn table(rows: &[SignatureRates]) -> String {
 
 fn cipher_table(rows: &[CipherRates]) -> String {
     let mut text = String::from(
-        "| AES-GCM of 32 KiB | ours, µs of CPU | SoftHSM | times SoftHSM's CPU time |\n\
-         |---|---|---|---|\n",
+        "| AES-GCM of 32 KiB | ours, µs of CPU | SoftHSM | times SoftHSM's CPU time | \
+         times its work per CPU-second |\n\
+         |---|---|---|---|---|\n",
     );
-    for CipherRates { direction, rates: Rates { ours, softhsm, ratio } } in rows {
+    for CipherRates { direction, rates: Rates { ours, softhsm, ratio, cpu_interval } } in rows {
         text += &format!(
-            "| {direction} | {:.0} | {:.0} | {:.2} |\n",
+            "| {direction} | {:.0} | {:.0} | {:.2} | {:.2} ({cpu_interval}) |\n",
             1e6 / ours.per_cpu_second,
             1e6 / softhsm.per_cpu_second,
-            ratio.per_cpu_second.recip()
+            ratio.per_cpu_second.recip(),
+            ratio.per_cpu_second
         );
     }
     text
