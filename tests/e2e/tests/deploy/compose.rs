@@ -2,9 +2,11 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use hsm_e2e::page::{self, Step};
-use hsm_e2e::{tool, wait};
+use hsm_e2e::{run, tool, wait};
+use serde_json::Value;
 
 use crate::docker::{Docker, PAGE, get};
 
@@ -36,6 +38,29 @@ fn the_dockerfile_has_trust_anchors_and_the_directories_of_the_other_images() {
         let [path, mode, uid, gid] = fields[..] else { panic!("{line}") };
         let install = format!("install -d -m {mode} -o {uid} -g {gid} /{path}");
         assert!(runtime.contains(&install), "{install}");
+    }
+}
+
+#[test]
+#[ignore = "needs docker-compose"]
+fn images_are_either_built_or_pulled_from_the_registry() {
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docker/compose.yaml");
+    for (registry, prefix, policy, expected_builds) in [
+        ("", "localhost/hsm-", "never", &["engine", "proxy"][..]),
+        ("registry.example.org/team", "registry.example.org/team/hsm-", "missing", &[]),
+    ] {
+        let mut command = Command::new(tool::from_environment("docker-compose", "docker-compose"));
+        command.args(["--file", file, "--env-file", "/dev/null", "config", "--format", "json"]);
+        let output = run(command.env("HSM_REGISTRY", registry)).success();
+        let project: Value = serde_json::from_str(&output).unwrap();
+        let services = project["services"].as_object().unwrap();
+        let mut builds = Vec::new();
+        for (name, service) in services.iter().filter(|(name, _)| *name != "backend") {
+            assert!(service["image"].as_str().unwrap().starts_with(prefix), "{name}: {service}");
+            assert_eq!(service["pull_policy"], policy, "{name}");
+            builds.extend(service.get("build").map(|_| name.as_str()));
+        }
+        assert_eq!(builds, expected_builds);
     }
 }
 
