@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use hsm_hosts::{NEW_KEY, run};
+use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 
 /// A P-256 key in a file, and its private scalar, so that tests can search for its bytes.
 #[derive(Debug)]
@@ -65,6 +66,20 @@ pub fn self_signed_for(
     command.args(["-addext", "basicConstraints=critical,CA:FALSE", "-keyout"]).arg(&key);
     run(command.arg("-out").arg(&certificate)).success();
     (key, certificate)
+}
+
+/// Returns an expired, self-signed certificate for `localhost` with the key in this file, in PEM.
+///
+/// This uses rcgen because OpenSSL 3.5 rejects `-days -1`, and OpenSSL 3.0 has no `-not_after`.
+///
+/// # Panics
+///
+/// If the file has no key in PKCS#8 PEM.
+pub fn expired_certificate(key: &Path) -> String {
+    let key = KeyPair::from_pem(&std::fs::read_to_string(key).expect("a file")).expect("a key");
+    let mut params = CertificateParams::new(["localhost".to_owned()]).expect("a valid name");
+    params.not_after = date_time_ymd(2020, 1, 1);
+    params.self_signed(&key).expect("a certificate").pem()
 }
 
 /// Reads the `priv:` block from openssl's text output.

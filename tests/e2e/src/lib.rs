@@ -45,7 +45,7 @@ pub mod writers;
 pub use arguments::Arguments;
 pub use authority::{Authority, AuthorityOptions, AuthorityTools};
 pub use browser::Browser;
-pub use certificate::{ExternalKey, self_signed, self_signed_for};
+pub use certificate::{ExternalKey, expired_certificate, self_signed, self_signed_for};
 pub use front::ProxyProcess;
 pub use hsm_hosts::{
     CommandOutput, OpensslAuthority, Orphan, PostgresServer, Program, address, binaries, binary,

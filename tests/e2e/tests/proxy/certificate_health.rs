@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use hsm_e2e::front::{configuration, replace};
 use hsm_e2e::{
-    CommandOutput, OpensslAuthority, Program, Stack, Upstream, address, binary, run, self_signed,
-    tool, wait,
+    CommandOutput, OpensslAuthority, Program, Stack, Upstream, address, binary,
+    expired_certificate, run, self_signed, tool, wait,
 };
 use serde_json::Value;
 
@@ -144,21 +144,7 @@ fn a_bad_renewal_is_rejected_and_reported_everywhere() {
     proxy.await_healthy();
     assert!(proxy.serves(&openssl, &renewed));
 
-    // An expired certificate.
-    let [request, expired] = ["csr", "expired"].map(|name| directory.path().join(name));
-    let mut command = Command::new(&openssl);
-    command
-        .args(["req", "-new", "-subj", "/CN=localhost", "-key"])
-        .arg(&key)
-        .arg("-out")
-        .arg(&request);
-    run(&mut command).success();
-    let extensions = directory.path().join("extensions");
-    std::fs::write(&extensions, "subjectAltName=DNS:localhost\n").unwrap();
-    let mut command = Command::new(&openssl);
-    command.args(["x509", "-req", "-days", "-1", "-signkey"]).arg(&key).arg("-in").arg(&request);
-    run(command.arg("-extfile").arg(&extensions).arg("-out").arg(&expired)).success();
-    replace(&proxy.served, std::fs::read(&expired).unwrap());
+    replace(&proxy.served, expired_certificate(&key));
     proxy.assert_problem("stale", "expired on");
     assert!(proxy.serves(&openssl, &renewed));
     replace(&proxy.served, std::fs::read(&renewed).unwrap());

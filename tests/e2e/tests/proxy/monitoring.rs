@@ -13,7 +13,7 @@ use std::process::Command;
 use hsm_e2e::front::replace;
 use hsm_e2e::{
     Installation, InstallationOptions, OpensslAuthority, Program, StandaloneProxy, address, binary,
-    run, self_signed, self_signed_for, tool, wait,
+    expired_certificate, run, self_signed, self_signed_for, tool, wait,
 };
 use hsm_hosts::namespaces::Namespaces;
 use regex::Regex;
@@ -357,8 +357,9 @@ fn the_proxy_serves_while_standard_error_is_full_closed_or_blocked() {
 #[test]
 fn a_proxy_without_a_usable_site_is_not_ready() {
     let mut stack = Monitored::new(InstallationOptions::default());
-    stack.sh("mv localhost.pem valid.pem
-         openssl x509 -in valid.pem -signkey localhost.key -days -1 -out localhost.pem");
+    stack.sh("mv localhost.pem valid.pem");
+    let expired = expired_certificate(&stack.engines.path("localhost.key"));
+    fs::write(stack.engines.path("localhost.pem"), expired).unwrap();
     // The other site has a valid certificate, but refuses all handshakes.
     self_signed_for("DNS:other", &tool::require("openssl"), &stack.engines.path(""), "other");
     let import = "key import --label other --usage tls-server --file other.key";
