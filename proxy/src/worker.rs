@@ -1,6 +1,7 @@
 //! A worker: one thread with a single-threaded runtime. It has its own listening sockets,
 //! connections and upstreams.
 
+mod accept;
 mod client;
 mod datagrams;
 mod drain;
@@ -12,10 +13,8 @@ mod stream;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::future::Future;
 use std::io;
 use std::net::{SocketAddr, TcpListener as StdListener};
-use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +22,7 @@ use std::time::Duration;
 use handshake_fiber::{Mimalloc, StackPool};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
-use tokio::sync::{Mutex, OwnedSemaphorePermit, mpsc, watch};
+use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet, LocalSet};
 use tokio::time::{sleep, timeout};
 
@@ -38,7 +37,7 @@ use crate::forward::reload::{Settings, SettingsSource};
 use crate::forward::{Forwarder, NewConnection, Role};
 use crate::generation::Generation;
 use crate::http::compression::Encoder;
-use crate::metrics::{Metrics, Shortage};
+use crate::metrics::Metrics;
 use crate::observe::access_log::{RelayEntry, WorkerLog};
 use crate::observe::traces::{Exporters, Tracer};
 use crate::peers::connection::ClientConnection;
@@ -53,7 +52,6 @@ use crate::tls::handshake::{FailureLog, Handshaker};
 use crate::upstream::HealthChecks;
 use crate::wake_gate::WakeGate;
 
-use client::ListenerInfo;
 use datagrams::QuicLoad;
 pub(crate) use drain::DrainRounds;
 
@@ -66,9 +64,6 @@ const MAX_IDLE_STACKS: usize = 256;
 
 /// How often a worker releases the memory that earlier requests and handshakes have left.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(2);
-
-/// How long a worker stops accepting connections when there are no file descriptors left.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// How long engines may take to connect and log in before a missing engine is logged.
 const START_TIMEOUT: Duration = Duration::from_secs(3);
@@ -514,98 +509,6 @@ impl Worker {
         let admin = Admin::new(TcpListener::from_std(listener)?, Arc::new(sources));
         Ok((copy, spawn_local(admin.serve(self.shutdown.clone()))))
     }
-
-    /// Accepts connections until `stop` is requested, and then those that are waiting in the
-    /// kernel.
-    async fn accept_all(
-        self: Rc<Self>,
-        // Parameters are dropped in reverse order, so this is dropped after the listener.
-        _closed: Rc<Cell<Option<CloseSignal>>>,
-        listener: Arc<TcpListener>,
-        kind: ListenerKind,
-        mut stop: Shutdown,
-        drain_guard: mpsc::Sender<Infallible>,
-    ) {
-        // This has succeeded before, when the socket was added.
-        let Ok(address) = listener.local_addr() else { return };
-        let listener_info = ListenerInfo::new(kind, address, &listener);
-        if kind == ListenerKind::Tls {
-            self.await_first_login(&mut stop).await;
-        }
-        loop {
-            let accepted = tokio::select! {
-                biased;
-                () = stop.requested() => {
-                    return self.accept_queued(&listener, &listener_info, &drain_guard);
-                }
-                accepted = listener::accept(&listener) => accepted,
-            };
-            match accepted {
-                Ok((stream, remote)) => {
-                    let Some(permit) = cancel_on(stop.requested(), self.acquire_permit()).await
-                    else {
-                        return;
-                    };
-                    self.spawn(stream, remote, &listener_info, permit, &drain_guard);
-                }
-                Err(error) if is_exhaustion(&error) => {
-                    if let Some(suppressed) = self.shared.log_throttles.accept.admit() {
-                        tracing::error!(%error, held_back = suppressed,
-                            "can't accept connections; raise \
-                            LimitNOFILE?");
-                    }
-                    self.shared.metrics.shortages.record(Shortage::Descriptors);
-                    sleep(ACCEPT_BACKOFF).await;
-                }
-                // The client has disconnected before it was accepted, which does not affect other
-                // connections.
-                Err(error) => tracing::debug!(%error, "accept"),
-            }
-        }
-    }
-
-    /// Accepts the connections that are waiting in the kernel. If the socket were closed before,
-    /// these clients would be disconnected without a reason.
-    fn accept_queued(
-        self: &Rc<Self>,
-        listener: &TcpListener,
-        listener_info: &ListenerInfo,
-        drain_guard: &mpsc::Sender<Infallible>,
-    ) {
-        for _ in 0..listener::BACKLOG {
-            match listener::try_accept(listener) {
-                Ok((stream, remote)) => {
-                    let Ok(permit) = self.shared.connections.try_acquire() else { return };
-                    self.spawn(stream, remote, listener_info, permit, drain_guard);
-                }
-                Err(error)
-                    if error.kind() == io::ErrorKind::WouldBlock || is_exhaustion(&error) =>
-                {
-                    return;
-                }
-                Err(error) => tracing::debug!(%error, "accept"),
-            }
-        }
-    }
-
-    /// Waits for a permit under `limits.connections`.
-    async fn acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
-        let connections = &self.shared.connections;
-        if let Ok(permit) = connections.try_acquire() {
-            return Some(permit);
-        }
-        if let Some(suppressed) = self.shared.log_throttles.connection_limit.admit() {
-            let limit = self.serving().generation.limits.connections;
-            tracing::warn!(
-                limit,
-                held_back = suppressed,
-                "limits.connections is reached: new connections wait"
-            );
-        }
-        let metrics = &self.shared.metrics;
-        metrics.connections.limited();
-        metrics.shortages.during(Shortage::Connections, connections.acquire()).await.ok()
-    }
 }
 
 /// Logs a warning if there is no usable engine soon after the start. The worker continues, because
@@ -621,26 +524,4 @@ async fn warn_if_not_ready(keys: Arc<dyn KeySource>) {
             "no engine is available: new handshakes fail until one is"
         );
     }
-}
-
-/// Returns the result of `future`, or `None` if `event` comes first.
-async fn cancel_on<T>(
-    event: impl Future<Output = ()>,
-    future: impl Future<Output = Option<T>>,
-) -> Option<T> {
-    let event = pin!(event);
-    let future = pin!(future);
-    tokio::select! {
-        biased;
-        outcome = future => outcome,
-        () = event => None,
-    }
-}
-
-/// Whether the process or the system has run out of a resource. Then it is useless to try again
-/// immediately.
-fn is_exhaustion(error: &io::Error) -> bool {
-    use rustix::io::Errno;
-    let errno = Errno::from_io_error(error);
-    matches!(errno, Some(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM))
 }
