@@ -88,7 +88,7 @@ pub(crate) struct Bench {
         value_parser = clap::value_parser!(u16).range(1..=100)
     )]
     rounds: u16,
-    /// Duration of each measurement, in seconds; 1 for the comparisons of throughput, 12 for
+    /// Duration of each measurement, in seconds; 1 for the comparisons of throughput, 20 for
     /// `overload`.
     #[arg(
         long,
@@ -97,7 +97,7 @@ pub(crate) struct Bench {
         default_value_ifs = COMPARISONS.map(|name| ("benchmark", name, "1")),
         default_value_if("benchmark", "streams", "1"),
         default_value_if("benchmark", "traffic", "1"),
-        default_value_if("benchmark", "overload", "12"),
+        default_value_if("benchmark", "overload", "20"),
         value_parser = clap::value_parser!(u16).range(1..=600)
     )]
     seconds: u16,

@@ -24,11 +24,12 @@ use super::{Bench, machine, select};
 use row::Row;
 use xtask::error::Error;
 
-const LOADS: [(&str, Load); 9] = [
+const LOADS: [(&str, Load); 10] = [
     ("rsa-1x", Load::Rsa { factor: 1.0 }),
     ("rsa-2x", Load::Rsa { factor: 2.0 }),
     ("rsa-5x", Load::Rsa { factor: 5.0 }),
     ("p256-2x", Load::P256 { factor: 2.0 }),
+    ("p256-5x", Load::P256 { factor: 5.0 }),
     ("burst", Load::Burst),
     ("wrk", Load::Wrk),
     ("slow-30ms", Load::SlowEngine { delay: Duration::from_millis(30), rate: 200 }),

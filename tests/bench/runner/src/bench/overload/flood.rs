@@ -80,7 +80,7 @@ impl Flood {
         let capacity = capacity * speedup;
         row.add("capacity/s", capacity);
         row.add("goodput/s", goodput);
-        let goal = Goal::AtLeast(if is_rsa { 80.0 } else { 60.0 });
+        let goal = Goal::AtLeast(if is_rsa { 80.0 } else { 85.0 });
         row.judge("goodput %", 100.0 * goodput / capacity, goal);
         row.add("p50 ms", report.latency_ms.p50);
         row.add("p99 ms", report.latency_ms.p99);
