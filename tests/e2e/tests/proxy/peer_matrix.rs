@@ -9,13 +9,12 @@ mod round;
 mod table;
 mod world;
 
-use std::sync::Mutex;
+use std::io;
 use std::time::Instant;
-use std::{env, io, thread};
 
 use hsm_e2e::tool;
-use regex::Regex;
 
+use crate::testbed::matrix;
 use front::{Front, Proxy};
 use round::Round;
 use table::{Cell, Table};
@@ -62,28 +61,9 @@ fn assert_cells<'a>(
 ) {
     tool::require_privileged();
     tool::require_all(["ip", "nft", "java", "go", "node", "chromium"]);
-    let filter = Regex::new(&env::var("HSM_TEST_CELLS").unwrap_or_default()).unwrap();
-    let cells: Vec<_> = cells.filter(|cell| filter.is_match(&cell.to_string())).collect();
-    assert!(!cells.is_empty(), "HSM_TEST_CELLS matches no cell");
-    let world = World::start(table, number("HSM_TEST_THREADS").unwrap_or(8).min(cells.len()));
-    let queue = Mutex::new(cells.iter());
-    let next = || queue.lock().unwrap().next();
-    let failed = Mutex::new(Vec::new());
-    thread::scope(|scope| {
-        for lane in &world.lanes {
-            scope.spawn(|| {
-                while let Some(cell) = next() {
-                    if !is_acceptable(&world, lane, cell) {
-                        failed.lock().unwrap().push(cell.to_string());
-                    }
-                }
-            });
-        }
-    });
-    let mut failed = failed.into_inner().unwrap();
-    failed.sort();
-    println!("{} of {} cells failed", failed.len(), cells.len());
-    assert!(failed.is_empty(), "these cells failed:\n{}", failed.join("\n"));
+    let cells = matrix::select(cells);
+    let world = World::start(table, matrix::lanes(8, &cells));
+    matrix::assert_all(&world.lanes, &cells, |lane, cell| is_acceptable(&world, lane, cell));
 }
 
 /// Repeats a cell until a round fails, and prints the result. Returns whether all rounds passed.
@@ -122,10 +102,5 @@ fn run(world: &World, lane: &Lane, cell: &Cell, proxy: Proxy, rounds: usize) -> 
 
 fn rounds(cell: &Cell) -> usize {
     let repeated = cell.scenario.rounds.filter(|_| cell.link.is_none());
-    number("HSM_TEST_COUNT").or(repeated).unwrap_or(1)
-}
-
-fn number(variable: &str) -> Option<usize> {
-    let number = env::var(variable).ok()?.parse().ok().filter(|&number| number > 0);
-    Some(number.unwrap_or_else(|| panic!("{variable} must be a positive number")))
+    matrix::number("HSM_TEST_COUNT").or(repeated).unwrap_or(1)
 }

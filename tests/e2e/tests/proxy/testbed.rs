@@ -2,6 +2,7 @@
 
 mod client;
 mod echo;
+pub(crate) mod matrix;
 mod message;
 mod observation;
 mod plain_proxy;

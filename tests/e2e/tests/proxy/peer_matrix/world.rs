@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Once, OnceLock};
 use std::{env, fs};
 
-use hsm_e2e::{OpensslAuthority, Stack, StackOptions, binary, run, tool};
+use hsm_e2e::{OpensslAuthority, Stack, StackOptions, run, tool};
 use hsm_hosts::{Host, Network, PacketLink};
 use tempfile::TempDir;
 
@@ -48,8 +48,7 @@ impl<'a> World<'a> {
         };
         let directory = directory.unwrap();
         let path = directory.path();
-        let program = env::var_os("HSM_TEST_BIN_DIR")
-            .map_or_else(|| binary("hsm-proxy"), |programs| Path::new(&programs).join("hsm-proxy"));
+        let program = testbed::matrix::programs().join("hsm-proxy");
         // Every cell's proxy logs in, and engines hash passwords at a lower priority.
         let mut dev = Command::new("nice");
         dev.arg("--adjustment=-15").arg(&program);
