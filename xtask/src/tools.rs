@@ -9,6 +9,7 @@ use crate::error::Error;
 use crate::process::run;
 
 pub(crate) mod conda;
+pub(crate) mod crates;
 pub(crate) mod debian;
 pub(crate) mod npm;
 pub mod pypi;

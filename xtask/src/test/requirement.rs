@@ -7,7 +7,7 @@ use hsm_hosts::tool::find;
 
 use crate::cargo::Workspace;
 use crate::error::Error;
-use crate::tools::{self, conda, debian, npm, pypi};
+use crate::tools::{self, conda, crates, debian, npm, pypi};
 
 /// Something that a test needs and a machine may lack.
 #[derive(Debug, PartialEq)]
@@ -39,6 +39,8 @@ enum Kind {
     Unpacked(&'static [&'static str]),
     /// The version of the npm package with the requirement's name, in `target/NAME`.
     Npm(&'static str),
+    /// The version of the crate with the requirement's name, built into `target/NAME`.
+    Crate(&'static str),
     Root,
     /// Root that may create namespaces, unlike the root of most containers.
     Privileged,
@@ -119,6 +121,7 @@ static SECOND_TIER: &[Requirement] = &[
         &["requests", "httpx", "h2"],
     ),
     programs("389-ds", &["389-ds-base", "ldap-utils"], &["ns-slapd", "ldapadd"]),
+    programs("ab", &["apache2-utils"], &["ab"]),
     programs("age", &["age"], &["age", "age-keygen"]),
     programs(
         "ansible",
@@ -139,6 +142,7 @@ static SECOND_TIER: &[Requirement] = &[
     programs("go", &["golang-go"], &["go"]),
     programs("h2load", &["nghttp2-client"], &["h2load"]),
     programs("haproxy", &["haproxy"], &["haproxy"]),
+    programs("hey", &["hey"], &["hey"]),
     programs("htpasswd", &["apache2-utils"], &["htpasswd"]),
     programs("iproute2", &["iproute2"], &["ip", "ss"]),
     programs("java", &["openjdk-17-jdk-headless"], &["java", "keytool", "jarsigner"]),
@@ -266,7 +270,9 @@ static MANUAL: &[Requirement] = &[
     ),
     // Neither Debian nor conda-forge has it.
     programs("fluent-bit", &[], &["fluent-bit"]),
+    Requirement { name: "k6", kind: Kind::Conda(&[("k6", "1.2.3")]) },
     programs("mmdebstrap", &["mmdebstrap"], &["mmdebstrap"]),
+    Requirement { name: "oha", kind: Kind::Crate("1.15.0") },
     programs("opencryptoki", &["opencryptoki"], &["pkcsslotd"]),
     Requirement { name: "traefik", kind: Kind::Conda(&[("traefik", "3.7.1")]) },
     Requirement { name: "vault", kind: Kind::Conda(&[("vault", "2.0.1")]) },
@@ -323,6 +329,7 @@ impl Requirement {
                 debian::is_unpacked(workspace.target(), self.name, packages)
             }
             Kind::Npm(version) => npm::is_installed(workspace.target(), self.name, version),
+            Kind::Crate(version) => crates::is_installed(workspace.target(), self.name, version),
             Kind::Root => is_root(),
             Kind::Privileged => is_root() && namespaces::can_create(),
             Kind::Namespaces if namespaces::can_create() => true,
@@ -359,6 +366,7 @@ impl Requirement {
             Kind::Conda(_) => "needs micromamba, and access to conda-forge".into(),
             Kind::Unpacked(_) => "needs root on Debian or Ubuntu".into(),
             Kind::Npm(_) => "needs Node.js 18 or later, and access to the npm registry".into(),
+            Kind::Crate(_) => "`cargo install` failed".into(),
             Kind::Privileged => "needs root, outside a container or in a privileged one".into(),
             Kind::Root => "this user is not root".into(),
             Kind::Namespaces | Kind::UserNamespaces => "this user may not create them".into(),
@@ -411,6 +419,7 @@ pub(super) fn install(needs: &[&Requirement], workspace: &Workspace) {
                 report(debian::unpack(workspace.target(), need.name, packages));
             }
             Kind::Npm(version) => report(npm::install(workspace.target(), need.name, version)),
+            Kind::Crate(version) => report(crates::install(workspace.target(), need.name, version)),
             _ => {}
         }
     }
