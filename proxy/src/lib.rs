@@ -3,7 +3,7 @@
 //! Each full handshake needs one signature. The proxy asks an engine for it through a
 //! [`KeySource`], on a fiber, so that the worker serves other connections meanwhile; see the
 //! `handshake-fiber` crate. Apart from that it is a plain reverse proxy: one single-threaded
-//! runtime for each core, nothing shared between them on the hot path.
+//! runtime for each core. The workers share limits, such as the budget of concurrent signatures.
 
 mod access;
 mod acme;
@@ -34,6 +34,7 @@ mod next_poll;
 mod observe;
 mod outgoing;
 mod pace;
+mod pause;
 mod peers;
 mod per_worker;
 mod process;

@@ -160,6 +160,7 @@ pub(crate) fn run(
         let needs_engines = move || generation.borrow().needs_engines;
         spawn_local(status_queries.answer(Arc::clone(&shared.keys), needs_engines));
         spawn_local(wipe_periodically());
+        spawn_local(crate::pause::heartbeat());
         let worker = Worker::new(Arc::clone(&shared), shutdown);
         worker.connect_engines(&worker.serving().generation);
         if number == 0 {

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::Client;
 use super::activity::Waiting;
 use crate::config::Timeouts;
+use crate::pause;
 use crate::peers::connection::Protocol;
 use crate::shutdown::Shutdown;
 use crate::wake_gate::WakeGate;
@@ -115,10 +116,10 @@ impl ConnectionTimeouts {
     fn check(&self, waiting: Waiting, now: Instant) -> Action {
         let (deadline, action) = match waiting {
             Waiting::FirstRequest(since) => {
-                (since + self.header, Action::Abort(ServeError::HeadTimeout))
+                (pause::restart(since, now) + self.header, Action::Abort(ServeError::HeadTimeout))
             }
             Waiting::Head(since) if self.any_byte_starts_head => {
-                (since + self.header, Action::Abort(ServeError::HeadTimeout))
+                (pause::restart(since, now) + self.header, Action::Abort(ServeError::HeadTimeout))
             }
             Waiting::Head(since) | Waiting::NextRequest(since) => {
                 (since + self.idle, Action::Close)

@@ -45,7 +45,7 @@ impl PlainConnection {
         let detected = tokio::select! {
             biased;
             protocol = poll_fn(|cx| stream.poll_protocol(cx)) => protocol.map_err(ServeError::from),
-            () = sleep(timeout) => Err(ServeError::HeadTimeout),
+            () = crate::pause::sleep(timeout) => Err(ServeError::HeadTimeout),
             () = async {
                 shutdown.requested().await;
                 sleep(FIRST_REQUEST_TIMEOUT).await;

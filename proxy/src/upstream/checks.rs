@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::mem;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +33,7 @@ use crate::config::{HealthCheck, HostHeader, Limits, Timeouts, UpstreamAddress};
 use crate::http::body::RequestBody;
 use crate::http::respond::ForwardError;
 use crate::http::upstream_error::UpstreamError;
+use crate::pause;
 use crate::peers::proxy_protocol::local_header;
 
 pub(crate) use once::check_once;
@@ -237,7 +239,8 @@ async fn run(
     check: &Check,
     settings: &Settings,
 ) -> Result<(), CheckError> {
-    let result = timeout(check.timeout, probe(server, endpoint, check, settings)).await;
+    let result =
+        pause::timeout(check.timeout, pin!(probe(server, endpoint, check, settings))).await;
     result.unwrap_or(Err(CheckError::Timeout(check.timeout)))
 }
 
@@ -316,8 +319,8 @@ async fn probe_connection(
     let started = Instant::now();
     let header = server.options.sends_proxy_header.then(local_header).transpose();
     let header = header.map_err(ForwardError::Unreachable)?.unwrap_or_default();
-    let connected =
-        timeout(settings.connect, connect(server, endpoint, false, &header, false, None));
+    let connecting = pin!(connect(server, endpoint, false, &header, false, None));
+    let connected = pause::timeout(settings.connect, connecting);
     let stream = connected.await.map_err(|_| ForwardError::ConnectTimeout(settings.connect))??;
     // A server that stays silent has not refused, so this ends before the check's timeout.
     let limit = check.timeout.saturating_sub(started.elapsed()) / 2;

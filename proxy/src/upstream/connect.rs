@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use http::{Request, Response};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{AbortHandle, spawn_local};
-use tokio::time::{Instant, Sleep, timeout};
+use tokio::time::{Instant, Sleep};
 use tracing::debug;
 
 use super::Settings;
@@ -31,6 +31,7 @@ use crate::http::headers::ForwardedHeaders;
 use crate::http::respond::ForwardError;
 use crate::http::upstream_error::UpstreamError;
 use crate::pace::limit_unsent;
+use crate::pause;
 use crate::peers::connection::ClientConnection;
 use crate::peers::postgres;
 use crate::peers::proxy_protocol::local_header;
@@ -111,7 +112,7 @@ impl Connection {
         };
         // A health check has no client, and must judge its own address.
         let connecting = connect(server, endpoint, client.is_some(), &header, only_http1, None);
-        let connected = timeout(settings.connect, connecting).await;
+        let connected = pause::timeout(settings.connect, pin!(connecting)).await;
         let stream = connected.map_err(|_| ForwardError::ConnectTimeout(settings.connect))??;
         let is_http2 =
             server.url.protocol() == UpstreamProtocol::Http2 || stream.negotiated_http2();
@@ -178,7 +179,9 @@ impl Connection {
         limit: Duration,
     ) -> Result<(), ForwardError> {
         let Some(Sharing { peer, .. }) = self.sharing() else { return Ok(()) };
-        match timeout(limit.saturating_sub(start.elapsed()), peer.established()).await {
+        let now = Instant::now();
+        let remaining = limit.saturating_sub(now - pause::restart(start, now));
+        match pause::timeout(remaining, pin!(peer.established())).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(UpstreamError::Protocol(reason))) => Err(ForwardError::UpstreamProtocol(reason)),
             Ok(Err(error)) => Err(ForwardError::UpstreamConnection(error)),

@@ -3,7 +3,7 @@
 use std::future::pending;
 use std::io;
 use std::mem;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
@@ -11,7 +11,7 @@ use http::HeaderMap;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::balance::Affinity;
 use super::connect::connect;
@@ -22,6 +22,7 @@ use super::stream::is_refusal;
 use super::{Group, ServerGroup, Stream, Tried, Upstreams, update_health};
 use crate::config::{StreamOptions, UpstreamUrl};
 use crate::http::respond::ForwardError;
+use crate::pause;
 use crate::peers::connection::ClientConnection;
 use crate::peers::transport::{RecordPosition, Transport};
 
@@ -284,6 +285,7 @@ impl Upstreams {
         let header = client.header_for(pool)?;
         let limit = self.settings.connect;
         let connecting = connect(server, pool.endpoint(), true, &header, false, client.alpn);
-        timeout(limit, connecting).await.map_err(|_| ForwardError::ConnectTimeout(limit))?
+        let connected = pause::timeout(limit, pin!(connecting)).await;
+        connected.map_err(|_| ForwardError::ConnectTimeout(limit))?
     }
 }

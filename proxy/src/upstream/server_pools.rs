@@ -2,12 +2,12 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
+use std::pin::pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use tokio::time::timeout;
 use tracing::warn;
 
 use super::Settings;
@@ -20,6 +20,7 @@ use super::restart::RestartQueue;
 use crate::boxed::spawn_local;
 use crate::config::Balance;
 use crate::http::respond::ForwardError;
+use crate::pause;
 use crate::peers::connection::ClientConnection;
 
 /// A pool for each address of a server. It is a copy of the shared set, so requests take no lock.
@@ -116,7 +117,7 @@ impl ServerPools {
     /// Waits for the first addresses of a name, and logs a failure.
     pub(super) async fn resolve(&self) -> Result<(), ForwardError> {
         let limit = self.settings.connect;
-        let resolved = timeout(limit, self.server.addresses.resolve()).await;
+        let resolved = pause::timeout(limit, pin!(self.server.addresses.resolve())).await;
         self.update();
         let resolved = resolved.unwrap_or_else(|_elapsed| {
             let reason = format!("no answer within {limit:?}");

@@ -9,13 +9,14 @@ use std::sync::Arc;
 use time::OffsetDateTime;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::{Worker, WorkerGeneration};
 use crate::forward::relay::{Cause, Ending, Relay, Transferred, close_after_delivery};
 use crate::http::respond::ForwardError;
 use crate::metrics::PassthroughResult;
 use crate::observe::access_log::{RelayEntry, RelayKind};
+use crate::pause;
 use crate::peers::proxy_protocol::{Endpoints, encode_header};
 use crate::sites::passthrough::Passthrough;
 use crate::upstream::{HandshakeWatch, Stream};
@@ -63,9 +64,9 @@ impl Worker {
             ending: None,
         };
         let timeouts = &serving.generation.timeouts;
-        let connected = timeout(
+        let connected = pause::timeout(
             timeouts.upstream_connect,
-            connect(&to, endpoints, sni, &first_bytes, &serving),
+            pin!(connect(&to, endpoints, sni, &first_bytes, &serving)),
         )
         .await;
         let mut server = match connected

@@ -169,7 +169,8 @@ async fn answer(
     upload: &mut Option<Rc<Upload>>,
 ) -> Result<(Response<()>, Option<ScheduledBody>), Error> {
     let client = Rc::clone(&shared.client);
-    let read = timeout(client.forwarder.timeouts.header, read(shared, reader, upload)).await;
+    let limit = client.forwarder.timeouts.header;
+    let read = crate::pause::timeout(limit, pin!(read(shared, reader, upload))).await;
     let (request, mut send_continue) = read.map_err(|_| Error::Incomplete)??;
     // A request and its cancellation often arrive together. Don't forward those.
     if let Poll::Ready(Err(error)) = poll_fn(|cx| Poll::Ready(writer.stream.poll_end(cx))).await {

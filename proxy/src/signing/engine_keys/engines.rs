@@ -26,6 +26,7 @@ use super::members::Membership;
 use super::probes::LastSignature;
 use super::settings;
 use crate::boxed::spawn_local;
+use crate::pause;
 use crate::signing::budget::Sample;
 use crate::signing::keys::{SignerStatus, SigningCounts, TicketSecretError};
 use crate::signing::{EngineTime, in_progress};
@@ -106,6 +107,8 @@ struct WorkerPool {
     timing_unsupported_until: Rc<Cell<Option<Instant>>>,
     /// Handshakes of this worker that engines refused to sign.
     refused: Rc<Cell<u64>>,
+    /// Calls that were repeated, because they had expired while the worker was paused.
+    repeated: Rc<Cell<u64>>,
 }
 
 impl Engines {
@@ -309,8 +312,9 @@ impl Engines {
         let Some(worker) = self.worker() else { return SigningCounts::default() };
         let counters = worker.pool.counters();
         SigningCounts {
-            calls: counters.calls,
-            failures: counters.failures + worker.refused.get(),
+            calls: counters.calls - worker.repeated.get(),
+            failures: counters.failures.saturating_sub(worker.repeated.get())
+                + worker.refused.get(),
             failovers: counters.failovers,
             hedges: counters.hedges,
             hedge_wins: counters.hedge_wins,
@@ -323,7 +327,7 @@ impl Engines {
         &self,
         request: &T,
     ) -> Result<Vec<u8>, Error> {
-        let Some(WorkerPool { pool, .. }) = self.worker() else {
+        let Some(worker) = self.worker() else {
             if handshake_fiber::in_fiber() && self.has_workers.load(Relaxed) {
                 return Err(Error::NoEngine {
                     engines: self.location.missing().into_iter().collect(),
@@ -331,11 +335,11 @@ impl Engines {
             }
             return self.sign_blocking(request);
         };
-        let call = pool.call_attributed(request, Instant::now() + self.timeout);
+        let call = worker.sign(request, self.timeout);
         let Ok(reply) = handshake_fiber::wait(call) else { return self.sign_blocking(request) };
         let (signature, engine) = reply?;
         if let Some(handshake) = in_progress::current() {
-            handshake.record_signer(pool.engine_name(engine), None);
+            handshake.record_signer(worker.pool.engine_name(engine), None);
         }
         Ok(signature.bytes)
     }
@@ -346,8 +350,7 @@ impl Engines {
         let (Some(worker), Some(handshake)) = (self.worker(), in_progress::current()) else {
             return self.sign(request);
         };
-        let reply =
-            handshake_fiber::wait(worker.sign_timed(request, Instant::now() + self.timeout));
+        let reply = handshake_fiber::wait(worker.sign_timed(request, self.timeout));
         let Ok(reply) = reply else { return self.sign_blocking(request) };
         if matches!(&reply, Err(Error::DeadlineExceeded))
             || matches!(&reply, Err(Error::Refused(it)) if it.code == RefusalCode::Overloaded)
@@ -468,6 +471,7 @@ impl Engines {
             pool: Pool::start(options),
             timing_unsupported_until: Rc::default(),
             refused: Rc::default(),
+            repeated: Rc::default(),
         }
     }
 
@@ -512,15 +516,35 @@ impl Engines {
 }
 
 impl WorkerPool {
+    /// Requests a signature. If the worker is paused meanwhile, the engines probably are too, so
+    /// the timeout restarts.
+    async fn sign<T: Operation>(
+        &self,
+        request: &T,
+        timeout: Duration,
+    ) -> Result<(T::Reply, usize), Error> {
+        loop {
+            let start = Instant::now();
+            match self.pool.call_attributed(request, start + timeout).await {
+                Err(Error::DeadlineExceeded | Error::NoEngine { .. })
+                    if pause::restart(start, Instant::now()) > start =>
+                {
+                    self.repeated.update(|count| count + 1);
+                }
+                reply => return reply,
+            }
+        }
+    }
+
     /// Returns a signature, the index of the engine that made it, and that engine's timing. Falls
     /// back to `TlsSign`, without timing, for older engines.
     async fn sign_timed(
         &self,
         request: &TlsSign<'_>,
-        deadline: Instant,
+        timeout: Duration,
     ) -> Result<(Vec<u8>, usize, Option<EngineTime>), Error> {
         if self.timing_unsupported_until.get().is_none_or(|until| Instant::now() >= until) {
-            match self.pool.call_attributed(&TlsSignTimed(*request), deadline).await {
+            match self.sign(&TlsSignTimed(*request), timeout).await {
                 Err(Error::Refused(refusal)) if refusal.code == RefusalCode::UnknownOperation => {
                     self.timing_unsupported_until.set(Some(Instant::now() + TIMING_RETRY_INTERVAL));
                 }
@@ -531,7 +555,7 @@ impl WorkerPool {
                 }
             }
         }
-        let (signature, engine) = self.pool.call_attributed(request, deadline).await?;
+        let (signature, engine) = self.sign(request, timeout).await?;
         Ok((signature.bytes, engine, None))
     }
 }

@@ -150,8 +150,8 @@ async fn falls_back_to_untimed_signing_until_the_retry_interval_passes() {
             let scheme = SignatureScheme::EcdsaP256Sha256;
             let sign = TlsSign { key, scheme, site: "a.example", message: &[7; 32] };
             let request_signature = async || {
-                let deadline = Instant::now() + Duration::from_secs(20);
-                let (bytes, engine, time) = worker.sign_timed(&sign, deadline).await.unwrap();
+                let timeout = Duration::from_secs(20);
+                let (bytes, engine, time) = worker.sign_timed(&sign, timeout).await.unwrap();
                 assert_eq!((bytes, engine), (vec![7; 32], 0));
                 (time, fake.timed.get(), fake.untimed.get())
             };
