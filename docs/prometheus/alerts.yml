@@ -34,7 +34,7 @@ groups:
         expr: hsm_proxy_findings{kind="overload"} > 0
         for: 1m
         labels: {severity: critical}
-        annotations: {summary: Handshakes are refused for lack of capacity. /readyz names the site.}
+        annotations: {summary: Clients are lost for lack of capacity. /readyz names the cause.}
       - alert: ConnectionLimitReached
         expr: hsm_proxy_findings{kind="connection-limit"} > 0
         for: 1m

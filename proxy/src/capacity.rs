@@ -44,6 +44,12 @@ impl Capacity {
         }
     }
 
+    /// Returns how many permits are available, and the limit.
+    pub(crate) fn available(&self) -> (usize, usize) {
+        let size = *self.size.lock().unwrap_or_else(PoisonError::into_inner);
+        (self.semaphore.available_permits(), size)
+    }
+
     /// Changes the limit. Outstanding permits stay valid, so a lower limit takes effect as they are
     /// released.
     pub(crate) fn resize(&self, new_size: usize) {

@@ -5,6 +5,7 @@ pub(crate) mod abuse;
 pub(crate) mod client_identity;
 pub(crate) mod clients;
 pub(crate) mod connection;
+pub(crate) mod handshake_timer;
 pub(crate) mod postgres;
 pub(crate) mod proxy_protocol;
 pub(crate) mod send_queue;

@@ -14,7 +14,7 @@ mod objects;
 mod proof;
 pub(crate) mod upstream_handshake;
 
-pub(crate) use budget::{BudgetLimits, SigningBudget};
+pub(crate) use budget::{BudgetLimits, NoSlot, SigningBudget};
 pub(crate) use budgeted_key::BudgetedKey;
 pub use certificate_keys::CertificateKeys;
 pub(crate) use certificate_keys::SignerAdapter;

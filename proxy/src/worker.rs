@@ -8,6 +8,7 @@ mod drain;
 mod first_login;
 pub(crate) mod listener;
 mod passthrough;
+mod pressure;
 mod stream;
 
 use std::cell::{Cell, RefCell};

@@ -58,6 +58,9 @@ pub(crate) enum LookupError {
     /// The file can't be used.
     #[error("{0}")]
     Unusable(Arc<str>),
+    /// The engines or the file system did not answer.
+    #[error("{0}")]
+    Unavailable(Arc<str>),
     /// The rate limit for cache misses was exceeded.
     #[error("too many certificate lookups")]
     Busy,
@@ -307,7 +310,7 @@ impl CertificateDirectory {
         self.lookups.count(match &outcome {
             Ok(Some(_)) => Lookup::Read,
             Ok(None) => Lookup::Absent,
-            Err(LookupError::Unusable(_)) => Lookup::Unusable,
+            Err(LookupError::Unusable(_) | LookupError::Unavailable(_)) => Lookup::Unusable,
             Err(LookupError::Busy) => Lookup::Busy,
         });
         let outcome = match (outcome, previous) {
@@ -343,7 +346,7 @@ impl CertificateDirectory {
             }
             // Not cached: overload says nothing about the name.
             Err(LookupError::Busy) => {}
-            Ok(None) | Err(LookupError::Unusable(_)) => {
+            Ok(None) | Err(LookupError::Unusable(_) | LookupError::Unavailable(_)) => {
                 shard.cached.pop(host);
                 shard
                     .negative
@@ -376,7 +379,10 @@ impl CertificateDirectory {
         match tokio::time::timeout(file_io::TIMEOUT, read).await {
             Ok(Ok(read)) => read.map_err(|error| unusable(&error)),
             Ok(Err(error)) => Err(unusable(&error)),
-            Err(_) => Err(unusable(&format_args!("reading {} timed out", directory.display()))),
+            Err(_) => {
+                let reason = format!("reading {} timed out", directory.display());
+                Err(LookupError::Unavailable(reason.into()))
+            }
         }
     }
 

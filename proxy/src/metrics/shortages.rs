@@ -21,6 +21,8 @@ pub(crate) enum Shortage {
     Connections,
     Descriptors,
     QuicHandshakes,
+    /// A worker's CPU time.
+    Cpu,
     /// At the site with this name.
     Signatures(Box<str>),
 }
@@ -36,6 +38,12 @@ impl Shortages {
         if latest.len() > MAX_ENTRIES {
             latest.pop_last();
         }
+    }
+
+    /// Whether this shortage is among the current findings.
+    pub(crate) fn is_recent(&self, shortage: &Shortage) -> bool {
+        let latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        latest.get(shortage).is_some_and(|time| time.elapsed() < RETENTION)
     }
 
     /// Reports a shortage until `wait` is ready.
@@ -68,10 +76,15 @@ impl Shortage {
             Self::QuicHandshakes => {
                 limit("limits.handshakes", "it is reached, so new QUIC clients are refused")
             }
+            Self::Cpu => Finding::critical(
+                Kind::Overload,
+                "proxy.workers",
+                "a worker's CPU time is used up, so new clients give up",
+            ),
             Self::Signatures(site) => Finding::critical(
                 Kind::Overload,
                 site,
-                "handshakes arrive faster than they are signed, so some are refused",
+                "handshakes arrive faster than they are signed, so some clients are lost",
             ),
         }
     }

@@ -1,6 +1,5 @@
 //! The TCP connection of a client, or of an upstream with TLS.
 
-use std::future::{pending, poll_fn};
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker, ready};
@@ -52,11 +51,10 @@ impl Socket {
         matches!(ready, Poll::Ready(Ok(ready)) if ready.is_read_closed())
     }
 
-    /// Waits until the client closes the connection. Never returns if unread data comes first.
+    /// Waits until the client closes the connection, even if it has left unread data.
     pub(crate) async fn closed_by_client(&self) {
-        if let Ok(1..) = poll_fn(|cx| self.tcp.poll_peek(cx, &mut ReadBuf::new(&mut [0]))).await {
-            pending::<()>().await;
-        }
+        // The socket is not registered for urgent data, so tokio reports only the end of the input.
+        let _ = self.tcp.ready(Interest::PRIORITY).await;
     }
 
     /// Sends a delayed ACK now, and delays no others until the next write (`TCP_QUICKACK`, see

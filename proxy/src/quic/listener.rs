@@ -261,6 +261,10 @@ impl Attempt {
         self.0.incoming.remote_address_validated()
     }
 
+    pub(crate) fn presence(&self) -> super::Presence {
+        self.0.registration.presence()
+    }
+
     /// Sends a Retry packet to validate the client's address (RFC 9000, section 8.1.2). No state is
     /// kept.
     pub(crate) fn retry(self) {

@@ -13,6 +13,7 @@ use quinn_proto::{ConnectionId, EcnCodepoint, Transmit};
 
 use super::ids::IdGenerator;
 use super::port::Port;
+use super::presence::Presence;
 use super::window::WindowPool;
 use crate::metrics::{Metrics, QuicEvent};
 
@@ -65,6 +66,9 @@ impl Socket {
     pub(super) fn deliver(&self, id: &ConnectionId, datagram: Datagram) -> Option<Datagram> {
         let inboxes = self.inboxes.borrow();
         let Some(inbox) = inboxes.get(id) else { return Some(datagram) };
+        if inbox.capacity.get() == MAX_QUEUED_IN_HANDSHAKE {
+            inbox.presence.on_datagram();
+        }
         let mut waiting = inbox.datagrams.borrow_mut();
         if waiting.len() < inbox.capacity.get() {
             waiting.push_back(datagram);
@@ -95,6 +99,7 @@ impl Socket {
 struct Inbox {
     datagrams: RefCell<VecDeque<Datagram>>,
     capacity: Cell<usize>,
+    presence: Presence,
     has_work: Cell<bool>,
     task: Cell<Option<Waker>>,
 }
@@ -129,6 +134,7 @@ impl Registration {
         let inbox = Rc::new(Inbox {
             datagrams: RefCell::default(),
             capacity: Cell::new(MAX_QUEUED_IN_HANDSHAKE),
+            presence: Presence::new(),
             has_work: Cell::new(false),
             task: Cell::new(None),
         });
@@ -147,6 +153,10 @@ impl Registration {
             generator: self.generator.clone(),
             ids: std::mem::take(&mut self.ids),
         }
+    }
+
+    pub(super) fn presence(&self) -> Presence {
+        self.inbox.presence.clone()
     }
 
     pub(super) fn on_connected(&self) {

@@ -5,20 +5,18 @@ mod overload;
 mod schedule;
 mod window;
 
+use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
-use crate::config::{Limits, Timeouts};
-use crate::metrics::{Metrics, QueuedHandshake};
+use crate::config::Limits;
+use crate::metrics::{Metrics, QueuedHandshake, Shortage};
+use overload::{Departure, TARGET_WAIT};
 use schedule::{Grant, Position, Schedule};
 pub(super) use window::Sample;
-
-/// The wait after which a QUIC client has probably left. Its packets can't be read while it is
-/// queued, and a client that times out sends none.
-const PRESUMED_QUIC_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The slots for full handshakes. A handshake acquires one before its key exchange, and releases it
 /// once it has its signature.
@@ -30,39 +28,31 @@ pub(crate) struct SigningBudget {
     metrics: Arc<Metrics>,
 }
 
-/// The limits for one handshake: the process's slots in total, slots per site, queued handshakes
-/// per site and in total, and the end of its wait.
+/// The limits for one handshake: the process's slots in total, slots per site, and queued
+/// handshakes per site and in total.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BudgetLimits {
     slots: usize,
     per_site: usize,
     waiting: usize,
     total_waiting: usize,
-    start_by: Instant,
-    /// A longer wait counts as a lost client, although the handshake continues.
-    presumed_timeout: Duration,
 }
 
 impl BudgetLimits {
-    /// Returns the limits for a connection that was accepted at this time.
-    pub(crate) fn new(limits: &Limits, timeouts: &Timeouts, accepted: Instant) -> Self {
+    pub(crate) fn new(limits: &Limits) -> Self {
         Self {
             slots: limits.signatures,
             per_site: limits.signatures_per_site,
             waiting: limits.signature_queue,
             // Flooded sites must leave connections for the others.
             total_waiting: limits.connections.div_ceil(2),
-            // The rest is for the client's reply.
-            start_by: accepted + timeouts.handshake / 10 * 9,
-            presumed_timeout: Duration::MAX,
         }
     }
 
     /// Like [`Self::new`], for QUIC. Its handshakes hold a fiber while they wait.
-    pub(crate) fn for_quic(limits: &Limits, timeouts: &Timeouts, accepted: Instant) -> Self {
-        let tcp = Self::new(limits, timeouts, accepted);
-        let waiting = tcp.waiting.min(limits.handshakes.div_ceil(4));
-        Self { waiting, presumed_timeout: PRESUMED_QUIC_TIMEOUT, ..tcp }
+    pub(crate) fn for_quic(limits: &Limits) -> Self {
+        let tcp = Self::new(limits);
+        Self { waiting: tcp.waiting.min(limits.handshakes.div_ceil(4)), ..tcp }
     }
 }
 
@@ -70,15 +60,25 @@ impl BudgetLimits {
 pub(super) struct Slot {
     budget: Arc<SigningBudget>,
     grant: Grant,
-    /// How long the handshake has waited for this slot.
-    pub(super) wait: Duration,
+    /// `None` if the slot was free.
+    pub(super) wait: Option<Wait>,
     /// `None` until the signature request has ended.
     pub(super) sample: Option<Sample>,
 }
 
-/// The site is overloaded, or its queue is full or too long for the handshake timeout.
+/// The time that a handshake has spent in its queue.
+#[derive(Clone, Copy)]
+pub(super) struct Wait {
+    start: Instant,
+    duration: Duration,
+}
+
+/// Why a handshake got no slot.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct QueueFull;
+pub(crate) enum NoSlot {
+    QueueFull,
+    ClientLeft,
+}
 
 /// Removes a handshake from its queue when dropped.
 struct Waiter<'a> {
@@ -94,12 +94,14 @@ impl SigningBudget {
         Arc::new(Self { schedule: Mutex::new(Schedule::new()), metrics })
     }
 
-    /// Waits for a slot for a handshake of this site. Drop the future if the client leaves.
+    /// Waits for a slot for a handshake of this site. `departure` is ready once the client has
+    /// left, and returns when it was last known to be there.
     pub(super) async fn acquire(
         self: &Arc<Self>,
         site: &str,
         limits: BudgetLimits,
-    ) -> Result<Slot, QueueFull> {
+        departure: impl Future<Output = Instant>,
+    ) -> Result<Slot, NoSlot> {
         let mut waiter = {
             let mut schedule = self.schedule();
             if let Some(grant) = schedule.try_grant(site, &limits) {
@@ -107,19 +109,39 @@ impl SigningBudget {
             }
             let (sender, receiver) = oneshot::channel();
             let position = schedule.enqueue(site, sender, &limits, Instant::now());
-            Waiter { budget: self, site, position, receiver }
+            Waiter { budget: self, site, position: position.ok_or(NoSlot::QueueFull)?, receiver }
         };
         let _waiting = QueuedHandshake::begin(&self.metrics.signing_queue);
-        let slot = timeout_at(limits.start_by, &mut waiter.receiver).await;
-        let mut slot = slot.ok().and_then(Result::ok).ok_or(QueueFull)?;
-        slot.wait = waiter.position.queued_at.elapsed();
-        Ok(slot)
+        let start = waiter.position.queued_at;
+        tokio::select! {
+            biased;
+            last_seen = departure => {
+                self.on_client_left(site, Wait { start, duration: start.elapsed() }, last_seen);
+                Err(NoSlot::ClientLeft)
+            }
+            // The schedule drops a sender only after using it.
+            Ok(mut slot) = &mut waiter.receiver => {
+                slot.wait = Some(Wait { start, duration: start.elapsed() });
+                Ok(slot)
+            }
+        }
     }
 
-    /// Records that a client has left after it got its slot. A queue that grows slowly loses all
-    /// its clients this way, long before one leaves while it waits.
-    pub(super) fn on_client_left(&self, site: &str, wait: Duration) {
-        self.schedule().on_client_left(site, wait, Instant::now());
+    /// Records that a client has left during or after its wait. A queue that grows slowly loses all
+    /// its clients after their wait, long before one leaves while it waits.
+    pub(super) fn on_client_left(&self, site: &str, wait: Wait, last_seen: Instant) {
+        // A scanner leaves however short the queue is.
+        if wait.duration < TARGET_WAIT {
+            return;
+        }
+        let min_wait = wait.duration.min(last_seen - wait.start);
+        let departure = Departure { min_wait, max_wait: wait.duration };
+        let is_overloaded = self.schedule().on_departure(site, departure, Instant::now());
+        if is_overloaded {
+            // The queue of a site's further key has a suffix.
+            let name = site.split(' ').next().unwrap_or(site);
+            self.metrics.shortages.record(Shortage::Signatures(name.into()));
+        }
     }
 
     /// Acquires a slot for a handshake that can't wait.
@@ -129,7 +151,7 @@ impl SigningBudget {
     }
 
     fn slot(self: &Arc<Self>, grant: Grant) -> Slot {
-        Slot { budget: Arc::clone(self), grant, wait: Duration::ZERO, sample: None }
+        Slot { budget: Arc::clone(self), grant, wait: None, sample: None }
     }
 
     fn schedule(&self) -> MutexGuard<'_, Schedule<oneshot::Sender<Slot>>> {
@@ -157,7 +179,7 @@ impl Drop for Slot {
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         if !self.receiver.is_terminated() {
-            self.budget.schedule().cancel(self.site, self.position, Instant::now());
+            self.budget.schedule().cancel(self.site, self.position);
         }
     }
 }

@@ -317,6 +317,11 @@ impl Signer for EngineSigner {
             TlsSign { key: self.key, scheme: self.scheme, site: truncate_site(site), message };
         self.engines.sign_handshake(&request).map_err(|error| {
             self.engines.report_failure(site, self.key, &error);
+            if let Some(handshake) = &handshake
+                && is_temporary(&error)
+            {
+                handshake.mark_outage();
+            }
             rustls::Error::General(format!("no signature: {error}"))
         })
     }
@@ -329,6 +334,15 @@ impl Signer for EngineSigner {
 impl fmt::Debug for EngineSigner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "EngineSigner({:?}, {})", self.scheme, self.key)
+    }
+}
+
+/// Whether the engines will probably sign again without a change to the key or the user.
+fn is_temporary(error: &Error) -> bool {
+    match error {
+        Error::Refused(refusal) | Error::Login(refusal) => refusal.code.is_retryable(),
+        Error::NoEngine { .. } | Error::DeadlineExceeded | Error::TooManyWaiting => true,
+        _ => false,
     }
 }
 

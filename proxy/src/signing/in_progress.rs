@@ -2,7 +2,7 @@
 //! state is kept in a task-local value.
 
 use std::cell::{Cell, RefCell};
-use std::future::Future;
+use std::future::{Future, pending};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -12,7 +12,7 @@ use rustls::SignatureScheme;
 use rustls::sign::CertifiedKey;
 use tokio::task::futures::TaskLocalFuture;
 
-use super::budget::{BudgetLimits, QueueFull, Sample, SigningBudget, Slot};
+use super::budget::{BudgetLimits, NoSlot, Sample, SigningBudget, Slot, Wait};
 use super::{EngineTime, SignatureTime};
 use crate::metrics::Metrics;
 
@@ -37,6 +37,8 @@ pub(crate) struct InProgress {
     signature: Rc<Cell<Option<SignatureTime>>>,
     /// Set if signing failed. This closes the connection's `HandshakeIo`.
     signing_failed: Arc<AtomicBool>,
+    /// Set if it failed because the engines or the key's device are temporarily unavailable.
+    is_outage: Cell<bool>,
     metrics: Arc<Metrics>,
     admission: Admission,
 }
@@ -53,8 +55,8 @@ pub(crate) struct Admission {
     signature_requested: Cell<bool>,
     /// Held from before the key exchange until the signature arrives.
     slot: RefCell<Option<Slot>>,
-    /// How long the handshake has waited for its slot.
-    wait: Cell<Duration>,
+    /// The handshake's wait for its slot, until the client's departure has been reported.
+    wait: Cell<Option<Wait>>,
     /// The handshake got no slot.
     refused: Cell<bool>,
 }
@@ -80,12 +82,15 @@ impl Admission {
         }
     }
 
-    /// Waits for a slot, if this handshake still needs one.
-    pub(crate) async fn acquire(&self) -> Result<(), QueueFull> {
+    /// Waits for a slot, if this handshake still needs one. See [`SigningBudget::acquire`].
+    pub(crate) async fn acquire(
+        &self,
+        departure: impl Future<Output = tokio::time::Instant>,
+    ) -> Result<(), NoSlot> {
         if self.resumes || self.signature_requested.get() || self.slot.borrow().is_some() {
             return Ok(());
         }
-        let slot = self.budget.acquire(&self.site, self.limits).await?;
+        let slot = self.budget.acquire(&self.site, self.limits, departure).await?;
         self.wait.set(slot.wait);
         self.slot.replace(Some(slot));
         Ok(())
@@ -111,6 +116,7 @@ impl InProgress {
             engine_time,
             signature,
             signing_failed,
+            is_outage: Cell::new(false),
             metrics,
             admission,
         }
@@ -124,7 +130,7 @@ impl InProgress {
     /// Waits for a slot in the signing budget, if the handshake still needs one. If the site's
     /// queue is full, the handshake fails.
     pub(crate) async fn acquire_slot(&self) {
-        if let Err(QueueFull) = self.admission.acquire().await {
+        if self.admission.acquire(pending()).await.is_err() {
             self.refuse();
         }
     }
@@ -141,10 +147,19 @@ impl InProgress {
         }
     }
 
-    /// Records that the client has closed the connection during the handshake.
-    pub(crate) fn record_disconnect(&self) {
+    /// Whether the handshake has waited for its slot, so that the budget must learn if its client
+    /// leaves.
+    pub(crate) fn has_waited(&self) -> bool {
+        self.admission.wait.get().is_some()
+    }
+
+    /// Records that the client has left during the handshake, and when it was last known to be
+    /// there. The first report counts.
+    pub(crate) fn record_departure(&self, last_seen: tokio::time::Instant) {
         let Admission { budget, site, wait, .. } = &self.admission;
-        budget.on_client_left(site, wait.get());
+        if let Some(wait) = wait.take() {
+            budget.on_client_left(site, wait, last_seen);
+        }
     }
 
     /// Releases the slot while the handshake waits for the client.
@@ -169,7 +184,7 @@ impl InProgress {
         true
     }
 
-    /// Fails the handshake for lack of a slot. The client receives only an alert.
+    /// Fails the handshake for lack of a slot.
     fn refuse(&self) {
         self.admission.refused.set(true);
         self.mark_signing_failed();
@@ -197,6 +212,16 @@ impl InProgress {
     /// Records that signing failed. No further handshake messages may reach the client.
     pub(super) fn mark_signing_failed(&self) {
         self.signing_failed.store(true, Relaxed);
+    }
+
+    /// Records that a later handshake may well get the signature that this one has not got.
+    pub(super) fn mark_outage(&self) {
+        self.is_outage.set(true);
+    }
+
+    /// Whether signing failed for a reason that will probably pass.
+    pub(crate) fn is_failure_temporary(&self) -> bool {
+        self.is_refused() || self.is_outage.get()
     }
 
     /// Whether signing failed.

@@ -24,8 +24,8 @@ pub trait KeySource: Send + Sync {
     ///
     /// The signer's `sign` is called on a worker thread, inside a fiber
     /// ([`handshake_fiber::wait`]), and must not block. If it can't sign, it returns
-    /// [`rustls::Error::General`], and the client gets the alert `internal_error`. A missing key
-    /// may not be detected until then.
+    /// [`rustls::Error::General`], and the client gets the alert `internal_error`, except during
+    /// an outage of the engines. A missing key may not be detected until then.
     ///
     /// # Errors
     ///

@@ -14,18 +14,18 @@ use std::future::{Future, poll_fn};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::task::Poll;
-use std::time::Instant;
 
 use handshake_fiber::{Fiber, StackPool};
 use rustls::server::{Acceptor, ClientHello};
 use rustls::sign::CertifiedKey;
 use rustls::{CipherSuite, PeerIncompatible, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::Instant;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
 pub(crate) use error::HandshakeError;
@@ -37,7 +37,7 @@ pub(crate) use quic::{EstablishedQuic, QuicTls};
 
 use alert::{
     ACCESS_DENIED, HANDSHAKE_FAILURE, INTERNAL_ERROR, MISSING_EXTENSION, NO_APPLICATION_PROTOCOL,
-    UNRECOGNIZED_NAME, refuse,
+    Refusal, UNRECOGNIZED_NAME, refuse,
 };
 use established::{Established, establish};
 use offered_tickets::{lacks_tls13, offered_tickets, session_matches_name};
@@ -52,10 +52,11 @@ use crate::certs::{chain, cnsa2};
 use crate::challenges::{is_acme_validation, validated_address};
 use crate::metrics::{Metrics, Shortage};
 use crate::next_poll::next_poll;
+use crate::peers::handshake_timer::HandshakeTimer;
 use crate::peers::proxy_protocol::Endpoints;
 use crate::peers::socket::Socket;
 use crate::signing::in_progress::{Admission, InProgress};
-use crate::signing::{BudgetLimits, SignatureTime, SigningBudget};
+use crate::signing::{BudgetLimits, NoSlot, SignatureTime, SigningBudget};
 use crate::sites::Site;
 
 /// Performs handshakes. There is one per worker.
@@ -100,6 +101,13 @@ impl Origin {
         let Endpoints { client, server } = endpoints;
         Self { listener, client: client.ip(), server: server.ip(), sent_ssl_request: false }
     }
+}
+
+/// The limits on a handshake's signature and on its time.
+#[derive(Clone, Copy)]
+pub(crate) struct HandshakeLimits<'a> {
+    pub(crate) budget: BudgetLimits,
+    pub(crate) timer: &'a HandshakeTimer,
 }
 
 /// A connection whose ClientHello has been read but not yet answered.
@@ -174,7 +182,7 @@ impl Handshaker {
         hello: Hello<Socket>,
         tls: &Tls,
         origin: Origin,
-        limits: BudgetLimits,
+        limits: HandshakeLimits<'_>,
     ) -> Result<Accepted<Socket>, HandshakeError> {
         let Hello { mut start, signing_failed, name, sni, signature } = hello;
         let selection =
@@ -182,7 +190,7 @@ impl Handshaker {
                 .await;
         let selection = match selection {
             Ok(selection) => selection,
-            Err((alert, error)) => return Err(refuse(&mut start.io, &alert, error).await),
+            Err((refusal, error)) => return Err(refuse(&mut start.io, refusal, error).await),
         };
         let info = HandshakeInfo { sni, signature };
         let (resumes, is_tls12) = {
@@ -191,19 +199,16 @@ impl Handshaker {
             (will_resume(&records, &selection.config, name.as_deref()), is_tls12)
         };
         let socket = start.io.get_mut();
-        let disconnected = || HandshakeError::Disconnected(io::ErrorKind::UnexpectedEof.into());
-        let admitted = tokio::select! {
-            biased;
-            admitted = self.admit(&selection, &info, signing_failed, resumes, limits) => admitted,
-            () = socket.closed_by_client() => return Err(disconnected()),
+        let departure = async {
+            socket.closed_by_client().await;
+            Instant::now()
         };
+        let progress =
+            self.admit(&selection, &info, signing_failed, resumes, limits, departure).await?;
         if socket.is_closed_by_client() {
-            admitted.inspect(|progress| progress.record_disconnect());
-            return Err(disconnected());
+            progress.record_departure(Instant::now());
+            return Err(client_left());
         }
-        let Some(progress) = admitted else {
-            return Err(refuse(&mut start.io, &INTERNAL_ERROR, HandshakeError::SigningBudget).await);
-        };
         progress.lacks_tls13.set(is_tls12);
         let Selection { site, config, .. } = selection;
         if site.stream.is_some() {
@@ -215,7 +220,7 @@ impl Handshaker {
             let mut accept = boxed::new_with(|| start.into_stream(config).into_fallible());
             boxed_output(&mut *accept).await
         });
-        match self.in_fibers(handshake, &progress).await? {
+        match self.in_fibers(handshake, &progress, limits.timer).await? {
             Ok(stream) => establish(stream, info.sni, site, progress.take_signer()).await,
             Err((error, handshake_io)) => {
                 Err(Box::pin(abort(error, handshake_io, &progress, site)).await)
@@ -223,27 +228,33 @@ impl Handshaker {
         }
     }
 
-    /// Waits for a slot in the signing budget, before any expensive work. Returns `None` if the
-    /// site's queue is too long.
+    /// Waits for a slot in the signing budget, before any expensive work. Its errors are temporary.
+    /// `departure` is ready once the client has left, and returns when it was last seen.
     async fn admit(
         &self,
         Selection { site, certificate, alternative, .. }: &Selection<'_>,
         HandshakeInfo { sni, signature }: &HandshakeInfo,
         signing_failed: Arc<AtomicBool>,
         resumes: bool,
-        limits: BudgetLimits,
-    ) -> Option<Rc<InProgress>> {
+        limits: HandshakeLimits<'_>,
+        departure: impl Future<Output = Instant>,
+    ) -> Result<Rc<InProgress>, HandshakeError> {
         // A name with a certificate of its own has a queue of its own, like a site.
         let queue = sni.as_deref().filter(|_| certificate.is_some()).unwrap_or(site.name());
         // So does each further key of a site, because one may be much slower than the others.
         let queue = alternative.map_or_else(|| queue.into(), |it| format!("{queue} {it}").into());
-        let admission = Admission::new(&self.budget, queue, limits, resumes);
-        if admission.acquire().await.is_err() {
-            site.requests.handshake_refused();
-            self.metrics.shortages.record(Shortage::Signatures(site.name().into()));
-            return None;
+        let admission = Admission::new(&self.budget, queue, limits.budget, resumes);
+        let acquired = limits.timer.stopped_during(pin!(admission.acquire(departure))).await;
+        match acquired {
+            Ok(()) => {}
+            Err(NoSlot::ClientLeft) => return Err(client_left()),
+            Err(NoSlot::QueueFull) => {
+                site.requests.handshake_refused();
+                self.metrics.shortages.record(Shortage::Signatures(site.name().into()));
+                return Err(HandshakeError::SigningBudget);
+            }
         }
-        Some(Rc::new(InProgress::new(
+        Ok(Rc::new(InProgress::new(
             sni.clone().unwrap_or_else(|| Arc::from(site.name())),
             certificate.clone(),
             Rc::clone(signature),
@@ -260,16 +271,20 @@ impl Handshaker {
         &self,
         mut handshake: Pin<Box<F>>,
         progress: &Rc<InProgress>,
+        timer: &HandshakeTimer,
     ) -> Result<F::Output, HandshakeError> {
         loop {
             // Steps after the signature never suspend their fiber, so they need no permit.
             let mut permit = None;
             if !progress.is_signature_requested() {
                 let queued = Instant::now();
-                // This waits only after a HelloRetryRequest.
-                progress.acquire_slot().await;
-                // The semaphore is never closed.
-                let acquired = self.fibers.acquire().await;
+                let queues = pin!(async {
+                    // This waits only after a HelloRetryRequest.
+                    progress.acquire_slot().await;
+                    // The semaphore is never closed.
+                    self.fibers.acquire().await
+                });
+                let acquired = timer.stopped_during(queues).await;
                 self.metrics.timings.queue.observe(queued.elapsed());
                 permit = Some(
                     acquired.map_err(|error| HandshakeError::NoStack(io::Error::other(error)))?,
@@ -303,15 +318,15 @@ struct Selection<'a> {
 }
 
 impl<'a> Selection<'a> {
-    /// Selects them for a client that requests `sni`. On failure, returns the alert to send and the
-    /// error.
+    /// Selects them for a client that requests `sni`. On failure, returns how to refuse it, and
+    /// the error.
     async fn new(
         hello: &ClientHello<'_>,
         sni: Option<&str>,
         tls: &'a Tls,
         origin: Origin,
         transport: TransportKind,
-    ) -> Result<Self, ([u8; 7], HandshakeError)> {
+    ) -> Result<Self, (Refusal, HandshakeError)> {
         let sites = tls.sites.on(origin.listener);
         let host = sites.handshake_host(sni, origin.server);
         // After `SSLRequest`, no site or other stream can be meant.
@@ -359,6 +374,9 @@ impl<'a> Selection<'a> {
                 }
                 Ok(Some(certificate)) => Some(certificate),
                 Ok(None) => return Err((UNRECOGNIZED_NAME, HandshakeError::UnknownName)),
+                Err(error @ (LookupError::Busy | LookupError::Unavailable(_))) => {
+                    return Err((Refusal::Temporary, HandshakeError::Lookup(error)));
+                }
                 Err(error) => return Err((INTERNAL_ERROR, HandshakeError::Lookup(error))),
             },
             // Without SNI there is nothing to look up. The configuration does not allow a
@@ -380,7 +398,7 @@ impl<'a> Selection<'a> {
             return Err((HANDSHAKE_FAILURE, HandshakeError::Tls(error)));
         }
         if site.certificates.is_pending_for(sni) {
-            return Err((INTERNAL_ERROR, HandshakeError::NoCertificate));
+            return Err((Refusal::Temporary, HandshakeError::NoCertificate));
         }
         let kinds = certificate.as_deref().map_or(site.certificates.key_kinds(), KeyKinds::of);
         match tls.for_client(hello, site, kinds, transport) {
@@ -446,12 +464,16 @@ where
         let _ = poll_fn(|cx| Poll::Ready(handshake_io.poll_release(cx))).await;
         let error = HandshakeError::from_io(error);
         if let HandshakeError::Disconnected(_) = error {
-            progress.record_disconnect();
+            progress.record_departure(Instant::now());
         }
         return error;
     }
-    refuse(&mut handshake_io.into_inner(), &INTERNAL_ERROR, signing_error(error, progress, site))
-        .await
+    let refusal = if progress.is_failure_temporary() { Refusal::Temporary } else { INTERNAL_ERROR };
+    refuse(&mut handshake_io.into_inner(), refusal, signing_error(error, progress, site)).await
+}
+
+fn client_left() -> HandshakeError {
+    HandshakeError::Disconnected(io::ErrorKind::UnexpectedEof.into())
 }
 
 /// Returns the error for a handshake that got no signature.

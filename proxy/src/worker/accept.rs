@@ -36,7 +36,7 @@ impl Worker {
     ) {
         // This has succeeded before, when the socket was added.
         let Ok(address) = listener.local_addr() else { return };
-        let listener_info = ListenerInfo::new(kind, address, &listener);
+        let listener_info = Rc::new(ListenerInfo::new(kind, address, &listener));
         if kind == ListenerKind::Tls {
             self.await_first_login(&mut stop).await;
         }
@@ -77,7 +77,7 @@ impl Worker {
     fn accept_queued(
         self: &Rc<Self>,
         listener: &TcpListener,
-        listener_info: &ListenerInfo,
+        listener_info: &Rc<ListenerInfo>,
         drain_guard: &mpsc::Sender<Infallible>,
     ) {
         for _ in 0..listener::BACKLOG {

@@ -1,6 +1,7 @@
 //! Serves a TCP connection: identifies the client, checks its limits, performs the handshake, and
 //! hands the connection to the forwarder.
 
+use std::cell::Cell;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -9,7 +10,7 @@ use std::sync::Arc;
 
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use tokio_rustls::server::TlsStream;
 
 use super::passthrough::PassthroughConnection;
@@ -24,12 +25,15 @@ use crate::metrics::{HandshakeResult, Metrics, RefusedConnection};
 use crate::observe::traces::{HandshakeFailure, HandshakeRecord};
 use crate::peers::clients::ConnectionGuard;
 use crate::peers::connection::{ClientConnection, Handshake, Protocol};
+use crate::peers::handshake_timer::HandshakeTimer;
 use crate::peers::postgres::{self, Preamble};
 use crate::peers::proxy_protocol::{self, Endpoints};
 use crate::peers::socket::Socket;
 use crate::signing::BudgetLimits;
 use crate::sites::{Site, Upstream};
-use crate::tls::handshake::{Accepted, HandshakeError, HandshakeInfo, HandshakeIo, Origin};
+use crate::tls::handshake::{
+    Accepted, HandshakeError, HandshakeInfo, HandshakeIo, HandshakeLimits, Origin,
+};
 use crate::worker::listener;
 
 /// How many connections of a listening socket may wait for their PROXY header. They don't count for
@@ -45,6 +49,8 @@ pub(super) struct ListenerInfo {
     local: Option<SocketAddr>,
     /// Permits for connections that wait for their PROXY header.
     headers: Arc<Semaphore>,
+    /// How many clients have closed the connection during its handshake.
+    pub(super) departures: Cell<u64>,
 }
 
 impl ListenerInfo {
@@ -54,6 +60,7 @@ impl ListenerInfo {
             address,
             local: listener::fixed_local_addr(listener),
             headers: Arc::new(Semaphore::new(MAX_PENDING_HEADERS)),
+            departures: Cell::new(0),
         }
     }
 }
@@ -91,7 +98,7 @@ impl Worker {
         self: &Rc<Self>,
         stream: TcpStream,
         remote: SocketAddr,
-        listener_info: &ListenerInfo,
+        listener_info: &Rc<ListenerInfo>,
         permit: OwnedSemaphorePermit,
         drain_guard: &mpsc::Sender<Infallible>,
     ) {
@@ -109,10 +116,10 @@ impl Worker {
         let endpoints = Endpoints::new(remote, local);
         let worker = Rc::clone(self);
         let drain_guard = drain_guard.clone();
-        let listener = (listener_info.address, listener_info.kind);
+        let listener = Rc::clone(listener_info);
         // Spawning would copy the future several times.
         tokio::task::spawn_local(boxed::pin_with(|| async move {
-            worker.client(stream, endpoints, admission, listener, serving, permit).await;
+            worker.client(stream, endpoints, admission, &listener, serving, permit).await;
             drop(drain_guard);
         }));
     }
@@ -145,7 +152,7 @@ impl Worker {
         mut stream: TcpStream,
         mut endpoints: Endpoints,
         admission: Admission,
-        (listener, kind): (SocketAddr, ListenerKind),
+        listener: &ListenerInfo,
         serving: Rc<WorkerGeneration>,
         permit: OwnedSemaphorePermit,
     ) {
@@ -155,10 +162,18 @@ impl Worker {
         let _guard = match admission {
             Admission::Granted(guard) => guard,
             Admission::AfterHeader(waiting) => {
-                let deadline = accepted + serving.generation.timeouts.handshake;
-                let header = timeout_at(deadline, proxy_protocol::read(&mut stream)).await;
+                let header = Box::pin(async {
+                    let read = pin!(proxy_protocol::read(&mut stream));
+                    let pressure = || {
+                        let available = listener.headers.available_permits();
+                        self.pressure_with(available, MAX_PENDING_HEADERS)
+                    };
+                    let timeout = serving.generation.timeouts.handshake;
+                    Ok(HandshakeTimer::new(accepted).limit(read, timeout, pressure).await??)
+                })
+                .await;
                 drop(waiting);
-                match header.map_err(|_| HandshakeError::TimedOut).and_then(|read| Ok(read?)) {
+                match header {
                     Ok(Some(original)) => {
                         (endpoints, has_tls) = (original.endpoints, original.has_tls);
                     }
@@ -169,12 +184,12 @@ impl Worker {
                 guard
             }
         };
-        match kind {
+        match listener.kind {
             ListenerKind::Tls => {
                 self.tls_client(stream, endpoints, listener, accepted, serving).await;
             }
             ListenerKind::Redirect => {
-                self.plain_client(stream, endpoints, has_tls, listener, serving).await;
+                self.plain_client(stream, endpoints, has_tls, listener.address, serving).await;
             }
         }
     }
@@ -183,7 +198,7 @@ impl Worker {
         self: &Rc<Self>,
         stream: TcpStream,
         endpoints: Endpoints,
-        listener: SocketAddr,
+        listener: &ListenerInfo,
         accepted: Instant,
         serving: Rc<WorkerGeneration>,
     ) {
@@ -218,19 +233,19 @@ impl Worker {
         &self,
         stream: TcpStream,
         endpoints: Endpoints,
-        listener: SocketAddr,
+        listener: &ListenerInfo,
         accepted: Instant,
         serving: &WorkerGeneration,
     ) -> Option<AfterHandshake> {
         let generation = &*serving.generation;
-        let deadline = accepted + generation.timeouts.handshake;
+        let timer = HandshakeTimer::new(accepted);
         let mut info = HandshakeInfo::default();
         let handshake = {
-            let origin = Origin::new(listener, endpoints);
-            let handshake = pin!(self.handshake(stream, generation, origin, accepted, &mut info));
-            timeout_at(deadline, handshake).await
+            let origin = Origin::new(listener.address, endpoints);
+            let handshake = pin!(self.handshake(stream, generation, origin, &timer, &mut info));
+            timer.limit(handshake, generation.timeouts.handshake, || self.pressure()).await
         };
-        let established = match handshake.unwrap_or(Err(HandshakeError::TimedOut)) {
+        let established = match handshake.unwrap_or_else(|expired| Err(expired.into())) {
             Ok(AfterHello::Accepted(Accepted::Client(established))) => *established,
             Ok(AfterHello::Accepted(Accepted::AcmeValidation)) => return None,
             Ok(AfterHello::PassthroughConnection(connection)) => {
@@ -238,6 +253,9 @@ impl Worker {
             }
             Ok(AfterHello::Cancel(request)) => return Some(AfterHandshake::Cancel(request)),
             Err(error) => {
+                if let HandshakeError::Disconnected(_) = error {
+                    listener.departures.update(|count| count + 1);
+                }
                 self.record_failed(serving, &info, accepted, endpoints, &error);
                 return None;
             }
@@ -245,7 +263,7 @@ impl Worker {
         let connection = ClientConnection {
             remote: endpoints.client,
             local: endpoints.server,
-            listener,
+            listener: listener.address,
             protocol: established.protocol,
             sni: established.sni,
             handshake: established.handshake,
@@ -316,11 +334,12 @@ impl Worker {
         mut stream: TcpStream,
         generation: &Generation,
         mut origin: Origin,
-        accepted: Instant,
+        timer: &HandshakeTimer,
         info: &mut HandshakeInfo,
     ) -> Result<AfterHello, HandshakeError> {
         // rustls's buffers are allocated only once there is data for them.
         stream.readable().await.map_err(HandshakeError::Disconnected)?;
+        timer.on_first_bytes();
         let sites = generation.sites.on(origin.listener);
         if sites.streams().iter().any(|site| site.is_postgresql()) {
             let client = origin.client;
@@ -354,7 +373,7 @@ impl Worker {
                 to: Arc::clone(to),
             }));
         }
-        let limits = BudgetLimits::new(&generation.limits, &generation.timeouts, accepted);
+        let limits = HandshakeLimits { budget: BudgetLimits::new(&generation.limits), timer };
         self.handshaker
             .accept(hello, &generation.tls, origin, limits)
             .await

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::{spawn_local, yield_now};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::client::OpenConnection;
 use super::{Worker, WorkerGeneration};
@@ -20,12 +20,13 @@ use crate::forward::{NewConnection, Role};
 use crate::metrics::Shortage;
 use crate::peers::clients::ConnectionGuard;
 use crate::peers::connection::{ClientConnection, Protocol};
+use crate::peers::handshake_timer::HandshakeTimer;
 use crate::peers::proxy_protocol::Endpoints;
 use crate::quic::{self, Attempt, Listener, Settings};
 use crate::shutdown::Shutdown;
 use crate::signing::BudgetLimits;
 use crate::throttle::Throttle;
-use crate::tls::handshake::{EstablishedQuic, HandshakeError, HandshakeInfo, Origin, QuicTls};
+use crate::tls::handshake::{EstablishedQuic, HandshakeInfo, HandshakeLimits, Origin, QuicTls};
 
 /// How long all clients must validate their address once an unvalidated client turns out to exceed
 /// its limits. With validation, such a client is refused before anything is signed.
@@ -142,6 +143,11 @@ impl Worker {
         }
     }
 
+    /// Returns this worker's part of a limit for the process.
+    fn share(&self, total: usize) -> usize {
+        total.div_ceil(self.shared.engine_status.workers().max(1))
+    }
+
     /// Sends a Retry, refuses the attempt, or admits it and counts its handshake.
     fn admit_quic(
         &self,
@@ -151,13 +157,12 @@ impl Worker {
     ) -> Option<Admitted> {
         let load = &self.quic;
         let limits = &serving.generation.limits;
-        let share = |total: usize| total.div_ceil(self.shared.engine_status.workers().max(1));
         let in_progress = load.handshakes.get();
-        let max = share(limits.handshakes);
+        let max = self.share(limits.handshakes);
         let is_retry_forced =
             load.force_retry_until.get().is_some_and(|until| Instant::now() < until);
         // Unvalidated clients, which may be spoofed, get at most half of the handshakes.
-        let max_unvalidated = share(limits.quic_retry_above).min(max / 2);
+        let max_unvalidated = self.share(limits.quic_retry_above).min(max / 2);
         if !attempt.is_validated() && (is_retry_forced || in_progress >= max_unvalidated) {
             attempt.retry();
             return None;
@@ -227,15 +232,21 @@ impl Worker {
         let accepted = Instant::now();
         let endpoints = Endpoints::new(attempt.remote(), attempt.local());
         let mut info = HandshakeInfo::default();
-        let limits = BudgetLimits::for_quic(&generation.limits, &generation.timeouts, accepted);
+        let timer = HandshakeTimer::new(accepted);
+        timer.on_first_bytes();
+        let limits =
+            HandshakeLimits { budget: BudgetLimits::for_quic(&generation.limits), timer: &timer };
         let origin = Origin::new(listener, endpoints);
         let settings = (&*generation.tls, origin, limits);
         let handshake = {
             let handshake = pin!(self.handshaker.accept_quic(attempt, tls, settings, &mut info));
-            timeout_at(accepted + generation.timeouts.handshake, handshake).await
+            let max = self.share(generation.limits.handshakes);
+            let pressure =
+                || self.pressure_with(max.saturating_sub(self.quic.handshakes.get()), max);
+            timer.limit(handshake, generation.timeouts.handshake, pressure).await
         };
         let EstablishedQuic { transport, handshake, identity } = handshake
-            .unwrap_or(Err(HandshakeError::TimedOut))
+            .unwrap_or_else(|expired| Err(expired.into()))
             .inspect_err(|error| self.record_failed(serving, &info, accepted, endpoints, error))
             .ok()?;
         let connection = ClientConnection {

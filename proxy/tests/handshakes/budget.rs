@@ -1,11 +1,12 @@
 //! The signing budget, during a flood of full handshakes at one site.
 
-use std::io::Read;
+use std::io::{ErrorKind, Read, Write};
+use std::net::TcpStream;
 use std::time::Duration;
 
 use rustls::HandshakeKind;
 
-use crate::support::{Client, Signing, TestProxy, config, get};
+use crate::support::{Client, Signing, TEST_TIMEOUT, TestProxy, config, get};
 
 /// One worker, and a key that does not sign. Its site may have two signatures in progress and three
 /// waiting handshakes; one signature is reserved for other sites.
@@ -27,9 +28,9 @@ fn flood_at_one_site_is_bounded_and_does_not_affect_others() {
     proxy.wait_for_metric("hsm_proxy_signing_queue 3\n");
 
     for _ in 0..20 {
-        // The proxy sends an unencrypted alert first, because there was no key exchange.
+        // After an alert, Chromium would not retry.
         let answer = Client::new(&proxy).hello_and_read("also-slow.example");
-        assert_eq!(answer, [21, 3, 3, 0, 2, 2, 80]);
+        assert_eq!(answer, b"");
         let mut connection = Client::new(&proxy).connect("a.example").unwrap();
         assert!(get(&mut connection, "a.example").starts_with("HTTP/1.1 200"));
     }
@@ -124,6 +125,8 @@ fn clients_that_disconnect_while_queued_cost_no_signature() {
     proxy.wait_for_signatures(1);
     let impatient: Vec<_> = (0..3).map(|_| Client::new(&proxy).hello("a.example")).collect();
     proxy.wait_for_metric("hsm_proxy_signing_queue 3\n");
+    // Unread data does not hide the close.
+    (&impatient[0]).write_all(&[21, 3, 3, 0, 2, 1, 0]).unwrap();
     drop(impatient);
     proxy.wait_for_metric("hsm_proxy_signing_queue 0\n");
     let patient = proxy.connect_in_background("a.example");
@@ -151,7 +154,7 @@ fn ticket_of_another_site_does_not_bypass_the_queue() {
 }
 
 #[test]
-fn refusal_after_a_hello_retry_request_sends_an_alert() {
+fn refusal_after_a_hello_retry_request_sends_no_alert() {
     let proxy = with_one_slot(0);
     let (mut tls, mut stream) =
         Client::new(&proxy).with_unsupported_key_share().until_second_flight("a.example");
@@ -161,11 +164,44 @@ fn refusal_after_a_hello_retry_request_sends_an_alert() {
         tls.write_tls(&mut stream).unwrap();
     }
     let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).unwrap();
-    assert_eq!(answer, [21, 3, 3, 0, 2, 2, 80]);
+    // The second hello is unread, so the connection may be reset.
+    if let Err(error) = stream.read_to_end(&mut answer) {
+        assert_eq!(error.kind(), ErrorKind::ConnectionReset);
+    }
+    assert_eq!(answer, b"");
     proxy.wait_for_metric("hsm_proxy_refused_handshakes_total{site=\"a.example\"} 1\n");
     proxy.release();
     slow.join().unwrap().unwrap();
+}
+
+#[test]
+fn time_in_the_queue_does_not_count_toward_the_handshake_timeout() {
+    let proxy = with_one_slot(5);
+    let slow = proxy.connect_in_background("slow.example");
+    proxy.wait_for_signatures(1);
+    proxy.set_handshake_timeout(Duration::from_secs(3));
+    let queued = proxy.connect_in_background("a.example");
+    proxy.wait_for_metric("hsm_proxy_signing_queue 1\n");
+    // A later client reaches the same timeout first.
+    let mut silent = TcpStream::connect(proxy.address()).unwrap();
+    silent.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+    assert_eq!(silent.read(&mut [0]).unwrap(), 0);
+    proxy.release();
+    slow.join().unwrap().unwrap();
+    queued.join().unwrap().unwrap();
+}
+
+#[test]
+fn silent_sockets_at_the_connection_limit_make_room_for_a_client() {
+    let mut config = config(&[&["a.example"]]);
+    config.proxy.workers = 1;
+    config.limits.connections = 20;
+    config.timeouts.handshake = Duration::from_secs(3600);
+    let proxy = TestProxy::start(config, Signing::Immediate);
+    let mut open = Client::new(&proxy).connect("a.example").unwrap();
+    let _silent: Vec<_> = (0..40).map(|_| TcpStream::connect(proxy.address()).unwrap()).collect();
+    Client::new(&proxy).connect("a.example").unwrap();
+    assert!(get(&mut open, "a.example").starts_with("HTTP/1.1 200"));
 }
 
 #[test]

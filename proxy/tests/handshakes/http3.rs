@@ -172,6 +172,22 @@ fn a_key_that_fails_ends_the_handshake_with_internal_error() {
 }
 
 #[test]
+fn a_full_queue_refuses_the_connection_without_an_alert() {
+    let mut config = config(&[&[SLOW]]);
+    (config.limits.signatures_per_site, config.limits.signature_queue) = (1, 0);
+    let proxy = TestProxy::start(config, Signing::WhenReleased { site: SLOW });
+    with_clients(async {
+        let first = in_background(&proxy, SLOW);
+        proxy.wait_for_signatures(1);
+        let error = in_background(&proxy, SLOW).await.unwrap().unwrap_err().to_string();
+        assert!(error.contains("refused"), "{error}");
+        proxy.release();
+        first.await.unwrap().unwrap();
+    });
+    proxy.wait_for_metric("hsm_proxy_handshakes_total{result=\"signing-budget\"} 1\n");
+}
+
+#[test]
 fn handshake_flood_triggers_retry_and_then_refusal() {
     let mut config = config(&[&[SLOW]]);
     (config.proxy.workers, config.limits.quic_retry_above, config.limits.handshakes) = (1, 2, 6);

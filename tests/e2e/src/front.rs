@@ -185,7 +185,7 @@ pub fn configuration(stack: &Stack, certificate: &Path, address: SocketAddr, to:
     )
 }
 
-/// Raises `timeouts.sign` to just below the handshake timeout, unless `[timeouts]` is present.
+/// Raises `timeouts.sign`, unless `[timeouts]` is present.
 /// It also limits how long the first handshake and `check` wait for a login on a busy machine.
 pub fn with_time_to_log_in(configuration: &str) -> String {
     let line = if configuration.contains("[timeouts]") { "" } else { "timeouts.sign = '9s'\n" };

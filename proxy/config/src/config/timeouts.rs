@@ -11,7 +11,7 @@ use super::units;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Timeouts {
-    /// Time from accepting a connection to completing its TLS handshake.
+    /// Time for a client to complete its TLS handshake, not counting the proxy's queues.
     #[serde(with = "units::nonzero_duration")]
     #[schemars(with = "units::Duration")]
     pub handshake: Duration,
@@ -53,7 +53,7 @@ pub struct Timeouts {
 impl Default for Timeouts {
     fn default() -> Self {
         Self {
-            handshake: Duration::from_secs(10),
+            handshake: Duration::from_secs(60),
             sign: Duration::from_secs(5),
             header: Duration::from_secs(10),
             idle: Duration::from_secs(60),

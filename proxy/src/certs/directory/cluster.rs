@@ -67,7 +67,7 @@ impl Cluster {
                 Some(site) => (load(&site.content, host, keys, previous), Some(page.revision)),
                 None => (Ok(None), Some(page.revision)),
             },
-            Err(error) => (Err(unusable(error)), None),
+            Err(error) => (Err(LookupError::Unavailable(error.to_string().into())), None),
         }
     }
 

@@ -109,7 +109,9 @@ impl CertificateDirectory {
             let problems = refused.chain(kept).filter_map(|(host, error, expires)| match error {
                 // The cluster has announced a change.
                 _ if expires.is_zero() && self.path().is_none() => None,
-                Some(LookupError::Unusable(reason)) if elapsed < expires + IN_USE_PERIOD => {
+                Some(LookupError::Unusable(reason) | LookupError::Unavailable(reason))
+                    if elapsed < expires + IN_USE_PERIOD =>
+                {
                     Some(Problem::Lookup(format!("{host}: {reason}").into()))
                 }
                 _ => None,

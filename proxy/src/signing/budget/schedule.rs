@@ -2,26 +2,24 @@
 //! time as `now`.
 //!
 //! Each site has a queue, and the sites take turns. A queue is served in order of arrival. During
-//! an [`Overload`] it uses adaptive LIFO: the newest client goes first, because the oldest is about
-//! to leave, and the clients that are passed over are refused.
+//! an [`Overload`], clients that are about to leave are passed over. That costs them nothing but
+//! time: a client is refused only if the queue is full when it arrives.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::BudgetLimits;
-use super::overload::{Overload, TARGET_WAIT};
+use super::overload::{Departure, Overload};
 use super::window::{Sample, Window};
-
-/// How long a client may wait if it arrives during an overload.
-const MAX_OVERLOAD_WAIT: Duration = Duration::from_millis(500);
 
 /// The queue length that a site may use however many handshakes of other sites are waiting.
 pub(super) const SHORT_QUEUE: usize = 100;
 
-/// The slots and queues of a process. A waiter is refused by dropping its `T`.
+/// The slots and queues of a process.
 pub(super) struct Schedule<T> {
     limit: usize,
     site_limit: usize,
@@ -52,9 +50,10 @@ pub(super) struct Position {
 struct Site<T> {
     name: Arc<str>,
     load: Load,
-    /// Each waiter, and its [`BudgetLimits::presumed_timeout`].
-    queue: BTreeMap<Position, (T, Duration)>,
+    queue: BTreeMap<Position, T>,
     is_in_rotation: bool,
+    /// Whether the last waiter that was served was the first of the queue.
+    served_oldest: bool,
 }
 
 /// The load of one site, or of all.
@@ -62,6 +61,8 @@ struct Load {
     in_use: usize,
     window: Window,
     overload: Overload,
+    /// The latency of the last signature.
+    latency: Duration,
 }
 
 impl<T> Schedule<T> {
@@ -96,23 +97,25 @@ impl<T> Schedule<T> {
         limits: &BudgetLimits,
         now: Instant,
     ) -> Option<Grant> {
-        if self.total.in_use >= limits.slots || self.total.overload.since(now).is_some() {
+        if self.total.in_use >= limits.slots || self.total.overload.is_active(now) {
             return None;
         }
         let site = Site::entry(&mut self.sites, name);
-        (site.load.in_use < limits.per_site && site.load.overload.since(now).is_none())
+        (site.load.in_use < limits.per_site && !site.load.overload.is_active(now))
             .then(|| site.grant(&mut self.total))
     }
 
-    /// Queues a handshake for which [`Self::try_grant`] has failed.
+    /// Queues a handshake for which [`Self::try_grant`] has failed. Returns `None` if the queue is
+    /// full.
     pub(super) fn enqueue(
         &mut self,
         name: &str,
         waiter: T,
         limits: &BudgetLimits,
         now: Instant,
-    ) -> Position {
+    ) -> Option<Position> {
         let site = Site::entry(&mut self.sites, name);
+        // Also after a refusal, because the rotation removes unused sites.
         if !std::mem::replace(&mut site.is_in_rotation, true) {
             self.rotation.push_back(Arc::clone(&site.name));
         }
@@ -121,40 +124,37 @@ impl<T> Schedule<T> {
         // Slots that only a window withholds extend the queue, so the settings admit as many.
         let withheld = (limits.per_site.saturating_sub(site.load.in_use))
             .min(limits.slots.saturating_sub(self.total.in_use));
+        if site.queue.len() >= limit + withheld {
+            return None;
+        }
+        if site.queue.is_empty() {
+            site.load.overload.on_empty(now);
+        }
         let position = Position { queued_at: now, serial: self.next_serial };
         self.next_serial += 1;
-        if site.queue.is_empty() {
-            site.load.overload.on_empty();
-        }
-        site.queue.insert(position, (waiter, limits.presumed_timeout));
+        site.queue.insert(position, waiter);
         self.waiting += 1;
-        self.waiting -= site.shed(&mut self.total, now);
-        if site.queue.len() > limit + withheld {
-            site.on_loss(&mut self.total, now);
-            match site.overloaded_since(&self.total, now) {
-                Some(_) => site.queue.pop_first(),
-                None => site.queue.pop_last(),
-            };
-            self.waiting -= 1;
-        }
-        position
+        Some(position)
     }
 
-    /// Removes a waiter whose client has left or timed out, if it is still queued.
-    pub(super) fn cancel(&mut self, name: &str, position: Position, now: Instant) {
-        let Some(site) = self.sites.get_mut(name) else { return };
-        if site.queue.remove(&position).is_some() {
+    /// Removes a waiter, if it is still queued.
+    pub(super) fn cancel(&mut self, name: &str, position: Position) {
+        if let Some(site) = self.sites.get_mut(name)
+            && site.queue.remove(&position).is_some()
+        {
             self.waiting -= 1;
-            self.on_client_left(name, now - position.queued_at, now);
         }
     }
 
-    /// Records that a client has left during or after this wait in the queue.
-    pub(super) fn on_client_left(&mut self, name: &str, wait: Duration, now: Instant) {
-        // A scanner leaves however short the queue is.
-        if let Some(site) = self.sites.get_mut(name).filter(|_| wait >= TARGET_WAIT) {
-            site.on_loss(&mut self.total, now);
-        }
+    /// Records that a client has left during or after its wait. Returns whether its site is
+    /// overloaded.
+    pub(super) fn on_departure(&mut self, name: &str, departure: Departure, now: Instant) -> bool {
+        self.total.overload.on_departure(departure, now);
+        let Some(site) = self.sites.get_mut(name) else {
+            return self.total.overload.is_active(now);
+        };
+        site.load.overload.on_departure(departure, now);
+        site.futile_waits(&self.total, now).is_some()
     }
 
     /// Frees a slot. There is no `sample` if its handshake did not sign.
@@ -179,22 +179,31 @@ impl<T> Schedule<T> {
         if !self.total.has_room(self.limit) {
             return None;
         }
+        let mut newest_passed_over = None;
         for _ in 0..self.rotation.len() {
             let name = self.rotation.pop_front()?;
             let site = self.sites.get_mut(&name)?;
-            self.waiting -= site.shed(&mut self.total, now);
-            if site.queue.is_empty() {
+            let Some((&newest, _)) = site.queue.last_key_value() else {
                 site.is_in_rotation = false;
                 if site.load.in_use == 0 {
                     self.sites.remove(&name);
                 }
                 continue;
-            }
+            };
             self.rotation.push_back(name);
-            if site.load.has_room(self.site_limit) {
-                self.waiting -= 1;
-                return Some((site.pop(&mut self.total, now)?, site.grant(&mut self.total)));
+            if !site.load.has_room(self.site_limit) {
+                continue;
             }
+            if let Some(position) = site.choose(&self.total, now) {
+                self.waiting -= 1;
+                return site.serve(position, &mut self.total, now);
+            }
+            newest_passed_over = newest_passed_over.max(Some((newest, Arc::clone(&site.name))));
+        }
+        // An unused slot helps nobody, and the newest client has the most time left.
+        if let Some((position, name)) = newest_passed_over {
+            self.waiting -= 1;
+            return self.sites.get_mut(&name)?.serve(position, &mut self.total, now);
         }
         // A slot stays free, so at most single sites are overloaded.
         self.total.overload = Overload::default();
@@ -214,6 +223,7 @@ impl<T> Site<T> {
             load: Load::new(Window::SITE),
             queue: BTreeMap::new(),
             is_in_rotation: false,
+            served_oldest: false,
         })
     }
 
@@ -227,46 +237,43 @@ impl<T> Site<T> {
         }
     }
 
-    fn overloaded_since(&self, total: &Load, now: Instant) -> Option<Instant> {
-        self.load.overload.since(now).or_else(|| total.overload.since(now))
+    fn futile_waits(&self, total: &Load, now: Instant) -> Option<Range<Duration>> {
+        self.load.futile_waits(now).or_else(|| total.futile_waits(now))
     }
 
-    fn on_loss(&mut self, total: &mut Load, now: Instant) {
-        self.load.overload.on_loss(now);
-        total.overload.on_loss(now);
+    /// Returns the waiter whose turn it is, or `None` if all are about to leave.
+    fn choose(&self, total: &Load, now: Instant) -> Option<Position> {
+        let (&oldest, _) = self.queue.first_key_value()?;
+        let Some(futile) = self.futile_waits(total, now) else { return Some(oldest) };
+        let cutoff = Position { queued_at: now - futile.start, serial: 0 };
+        let in_time = self.queue.range(cutoff..).next().map(|(&position, _)| position);
+        // A client that has outwaited those that left is patient. Such clients get every other
+        // turn, so that neither they nor the impatient ones can starve the others.
+        let is_patient = now - oldest.queued_at >= futile.end;
+        if is_patient && (in_time.is_none() || !self.served_oldest) {
+            Some(oldest)
+        } else {
+            in_time
+        }
     }
 
-    fn pop(&mut self, total: &mut Load, now: Instant) -> Option<T> {
-        let (position, (waiter, presumed_timeout)) = match self.overloaded_since(total, now) {
-            Some(_) => self.queue.pop_last()?,
-            None => self.queue.pop_first()?,
-        };
+    fn serve(&mut self, position: Position, total: &mut Load, now: Instant) -> Option<(T, Grant)> {
+        self.served_oldest = self.queue.keys().next() == Some(&position);
+        let waiter = self.queue.remove(&position)?;
         let wait = now - position.queued_at;
         self.load.overload.on_served(wait, now);
         total.overload.on_served(wait, now);
-        if wait >= presumed_timeout {
-            self.on_loss(total, now);
-        }
-        Some(waiter)
-    }
-
-    /// Refuses the waiters that won't get a turn, and returns their number. If a client that
-    /// arrived during the overload has waited too long, newer ones use all capacity. Otherwise the
-    /// queue is the rest of a burst, and will drain.
-    fn shed(&mut self, total: &mut Load, now: Instant) -> usize {
-        let Some(since) = self.overloaded_since(total, now) else { return 0 };
-        let cutoff = Position { queued_at: now - MAX_OVERLOAD_WAIT, serial: 0 };
-        if self.queue.range(..cutoff).next_back().is_none_or(|(it, _)| it.queued_at < since) {
-            return 0;
-        }
-        self.on_loss(total, now);
-        self.queue.extract_if(..cutoff, |_, _| true).count()
+        Some((waiter, self.grant(total)))
     }
 }
 
 impl Load {
     fn new(window: Window) -> Self {
-        Self { in_use: 0, window, overload: Overload::default() }
+        Self { in_use: 0, window, overload: Overload::default(), latency: Duration::ZERO }
+    }
+
+    fn futile_waits(&self, now: Instant) -> Option<Range<Duration>> {
+        self.overload.futile_waits(self.latency, now)
     }
 
     fn has_room(&self, limit: usize) -> bool {
@@ -276,6 +283,7 @@ impl Load {
     fn release(&mut self, sample: Option<Sample>, concurrent: usize) {
         if let Some(sample) = sample {
             self.window.update(sample, concurrent, self.in_use);
+            self.latency = sample.latency;
         }
         self.in_use -= 1;
     }

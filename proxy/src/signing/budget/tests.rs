@@ -1,30 +1,21 @@
 //! Tests of the signing budget, with a paused clock.
 
 use std::collections::VecDeque;
-use std::future::Future;
+use std::future::{Future, pending};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
 use super::schedule::SHORT_QUEUE;
 use super::*;
 
-const MAX_WAIT: Duration = Duration::from_secs(9);
-
 fn limits(slots: usize, per_site: usize, waiting: usize) -> BudgetLimits {
-    BudgetLimits {
-        slots,
-        per_site,
-        waiting,
-        total_waiting: 10_000,
-        start_by: Instant::now() + MAX_WAIT,
-        presumed_timeout: Duration::MAX,
-    }
+    BudgetLimits { slots, per_site, waiting, total_waiting: 10_000 }
 }
 
-type Acquire<'a> = Pin<Box<dyn Future<Output = Result<Slot, QueueFull>> + 'a>>;
+type Acquire<'a> = Pin<Box<dyn Future<Output = Result<Slot, NoSlot>> + 'a>>;
 
 /// Polls the future once.
-fn poll(acquire: &mut Acquire<'_>) -> Option<Result<Slot, QueueFull>> {
+fn poll(acquire: &mut Acquire<'_>) -> Option<Result<Slot, NoSlot>> {
     match acquire.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => Some(result),
         Poll::Pending => None,
@@ -36,9 +27,9 @@ fn request<'a>(
     budget: &'a Arc<SigningBudget>,
     site: &'a str,
     limits: BudgetLimits,
-) -> Result<Result<Slot, QueueFull>, Acquire<'a>> {
+) -> Result<Result<Slot, NoSlot>, Acquire<'a>> {
     let mut acquire: Acquire<'a> =
-        Box::pin(tokio::task::unconstrained(budget.acquire(site, limits)));
+        Box::pin(tokio::task::unconstrained(budget.acquire(site, limits, pending())));
     match poll(&mut acquire) {
         Some(result) => Ok(result),
         None => Err(acquire),
@@ -99,7 +90,7 @@ async fn full_queue_rejects_and_cancelled_waiters_free_space() {
     let running = request(&budget, "a", limits).ok().unwrap().unwrap();
     let first = request(&budget, "a", limits).err().unwrap();
     let mut second = request(&budget, "a", limits).err().unwrap();
-    assert_eq!(request(&budget, "a", limits).ok().unwrap().err(), Some(QueueFull));
+    assert_eq!(request(&budget, "a", limits).ok().unwrap().err(), Some(NoSlot::QueueFull));
     assert!(request(&budget, "b", limits).ok().unwrap().is_ok(), "another site is unaffected");
     drop(first);
     let third = request(&budget, "a", limits).err().unwrap();
@@ -116,7 +107,7 @@ async fn full_queue_rejects_and_cancelled_waiters_free_space() {
 async fn a_small_window_refuses_nothing_that_the_settings_admit() {
     let budget = budget();
     let all: Vec<_> = (0..50).map(|_| request(&budget, "a", limits(64, 30, 2))).collect();
-    assert_eq!(all.iter().filter(|it| !matches!(it, Ok(Err(QueueFull)))).count(), 32);
+    assert_eq!(all.iter().filter(|it| !matches!(it, Ok(Err(NoSlot::QueueFull)))).count(), 32);
 }
 
 #[tokio::test(start_paused = true)]
@@ -129,20 +120,37 @@ async fn a_slot_that_its_waiter_never_takes_is_released() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_wait_ends_before_the_handshake_timeout() {
+async fn only_clients_that_leave_start_an_overload() {
     let budget = budget();
-    let _running = budget.acquire("a", limits(1, 1, 5)).await.unwrap();
-    let start = Instant::now();
-    assert_eq!(budget.acquire("a", limits(1, 1, 5)).await.err(), Some(QueueFull));
-    assert_eq!(start.elapsed(), MAX_WAIT);
+    let limits = limits(1, 1, 10);
+    let mut running = request(&budget, "a", limits).ok().unwrap().unwrap();
+    let mut queue = VecDeque::new();
+    // The queue stands and is full for ten seconds.
+    for _ in 0..100 {
+        queue.extend(std::iter::from_fn(|| request(&budget, "a", limits).err()));
+        tokio::time::sleep(TARGET_WAIT).await;
+        drop(running);
+        running = poll(&mut queue.pop_front().unwrap()).expect("its turn").unwrap();
+    }
+    // The proxy cancels these handshakes.
+    queue.truncate(5);
+    assert_eq!(budget.metrics.shortages.findings(), []);
+    for _ in 0..3 {
+        let departure = async {
+            tokio::time::sleep(TARGET_WAIT).await;
+            Instant::now()
+        };
+        assert_eq!(budget.acquire("a", limits, departure).await.err(), Some(NoSlot::ClientLeft));
+    }
+    assert_eq!(budget.metrics.shortages.findings().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn flooded_sites_together_leave_connections_for_others() {
     let budget = budget();
     let limits = Limits { connections: 1000, signatures: 1, ..Limits::default() };
-    let limits = BudgetLimits::new(&limits, &Timeouts::default(), Instant::now());
-    let _running = budget.acquire("a", limits).await.unwrap();
+    let limits = BudgetLimits::new(&limits);
+    let _running = budget.acquire("a", limits, pending()).await.unwrap();
     let queued = ["a", "b", "c"].map(|site| {
         (0..1000).filter_map(|_| request(&budget, site, limits).err()).collect::<Vec<_>>()
     });
@@ -152,7 +160,6 @@ async fn flooded_sites_together_leave_connections_for_others() {
 #[test]
 fn a_queue_leaves_fibers_for_other_sites() {
     let limits = Limits::default();
-    let [tcp, quic] = [BudgetLimits::new, BudgetLimits::for_quic]
-        .map(|new| new(&limits, &Timeouts::default(), Instant::now()).waiting);
+    let [tcp, quic] = [BudgetLimits::new, BudgetLimits::for_quic].map(|new| new(&limits).waiting);
     assert_eq!((tcp, quic), (10_000, 1000));
 }

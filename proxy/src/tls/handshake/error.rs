@@ -10,6 +10,7 @@ use crate::certs::client_auth::ListError;
 use crate::certs::directory::LookupError;
 use crate::labels::labels;
 use crate::metrics::HandshakeResult;
+use crate::peers::handshake_timer::Expired;
 use crate::peers::postgres::PreambleError;
 use crate::peers::proxy_protocol::HeaderError;
 
@@ -19,6 +20,9 @@ pub(crate) enum HandshakeError {
     /// `timeouts.handshake` has passed.
     #[error("not finished within timeouts.handshake")]
     TimedOut,
+    /// The client was slow while connections were scarce, or during a drain.
+    #[error("not finished in time, while connections were scarce or the proxy was stopping")]
+    Evicted,
     /// The client disconnected, or the network failed.
     #[error("the client disconnected: {0}")]
     Disconnected(io::Error),
@@ -109,6 +113,15 @@ fn signer_error(error: &io::Error) -> String {
     }
 }
 
+impl From<Expired> for HandshakeError {
+    fn from(expired: Expired) -> Self {
+        match expired {
+            Expired::Timeout => Self::TimedOut,
+            Expired::Evicted => Self::Evicted,
+        }
+    }
+}
+
 impl From<HeaderError> for HandshakeError {
     fn from(error: HeaderError) -> Self {
         match error {
@@ -139,7 +152,7 @@ impl HandshakeError {
     /// Returns the kind of the failure.
     pub(crate) fn category(&self) -> Category {
         match self {
-            Self::TimedOut => Category::TimedOut,
+            Self::TimedOut | Self::Evicted => Category::TimedOut,
             Self::Disconnected(_) => Category::ClientGone,
             Self::ProxyHeader(_) => Category::ProxyHeader,
             Self::NoName => Category::NoSni,
@@ -162,7 +175,7 @@ impl HandshakeError {
 impl From<&HandshakeError> for HandshakeResult {
     fn from(error: &HandshakeError) -> Self {
         match error {
-            HandshakeError::TimedOut => Self::TimedOut,
+            HandshakeError::TimedOut | HandshakeError::Evicted => Self::TimedOut,
             HandshakeError::Disconnected(_) => Self::ClientGone,
             HandshakeError::ProxyHeader(_) => Self::ProxyHeader,
             HandshakeError::NoName | HandshakeError::UnknownName => Self::UnknownSite,

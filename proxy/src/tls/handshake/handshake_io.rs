@@ -16,7 +16,7 @@ use crate::slices::poll_write_slices;
 ///   can't sign: rustls has its ServerHello ready by then, and tokio-rustls sends it before it
 ///   reports the error. After a ServerHello the client accepts only encrypted alerts, which can no
 ///   longer be produced. So the ServerHello is discarded, and the client gets a plaintext alert as
-///   the server's first message.
+///   the server's first message, or nothing.
 /// * It withholds the server's last message in a TLS 1.3 handshake, a ticket, until something
 ///   else is written or [`Self::poll_release`] is called. That saves a system call if a response is
 ///   written next.

@@ -9,23 +9,23 @@ mod session;
 use std::any::Any;
 use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use handshake_fiber::Fiber;
 use quinn_proto::{ConnectionError, crypto};
-use rustls::{AlertDescription, ServerConfig};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
-use super::alert::{INTERNAL_ERROR, UNRECOGNIZED_NAME, description};
+use super::alert::{Refusal, UNRECOGNIZED_NAME};
 use super::{
-    HandshakeError, HandshakeInfo, Handshaker, Origin, Selection, server_names, signing_error,
-    will_resume,
+    HandshakeError, HandshakeInfo, HandshakeLimits, Handshaker, Origin, Selection, server_names,
+    signing_error, will_resume,
 };
 use crate::peers::client_identity::ClientIdentity;
 use crate::peers::connection::Handshake;
-use crate::quic::{Attempt, Transport};
-use crate::signing::BudgetLimits;
+use crate::quic::{Attempt, Presence, Transport};
 use crate::signing::in_progress::InProgress;
 use crate::sites::Site;
 use crate::tls::{Tls, TransportKind};
@@ -90,9 +90,10 @@ impl Handshaker {
         &self,
         attempt: Attempt,
         QuicTls { factory, mut request }: QuicTls,
-        (tls, origin, limits): (&Tls, Origin, BudgetLimits),
+        (tls, origin, limits): (&Tls, Origin, HandshakeLimits<'_>),
         info: &mut HandshakeInfo,
     ) -> Result<EstablishedQuic, HandshakeError> {
+        let presence = attempt.presence();
         let mut step = Step::First(attempt);
         let mut admitted = None::<Admitted<'_>>;
         loop {
@@ -104,10 +105,10 @@ impl Handshaker {
                     biased;
                     done = &mut fiber => step_result = Some(done),
                     Ok(request) = &mut request => {
-                        match self.configure(request, tls, origin, limits, info).await {
+                        match self.configure(request, tls, origin, limits, &presence, info).await {
                             Ok(configured) => admitted = Some(configured),
                             Err(error) => {
-                                // Finishing the step sends the alert to the client.
+                                // Finishing the step sends the refusal to the client.
                                 drop(fiber.await);
                                 return Err(error);
                             }
@@ -119,7 +120,7 @@ impl Handshaker {
                 (Some(step_result), _) => step_result,
                 (None, Some(Admitted { progress, .. })) => {
                     // This waits only after a HelloRetryRequest.
-                    progress.acquire_slot().await;
+                    limits.timer.stopped_during(pin!(progress.acquire_slot())).await;
                     let step_result = progress.scope(fiber).await;
                     progress.release_slot();
                     step_result
@@ -134,18 +135,28 @@ impl Handshaker {
             {
                 return establish(transport, *data, admitted);
             }
-            poll_fn(|cx| transport.poll_work(cx)).await;
+            let work = poll_fn(|cx| transport.poll_work(cx));
+            match admitted.as_ref().filter(|it| it.progress.has_waited()) {
+                // The client may only be slow, so the handshake continues.
+                Some(Admitted { progress, .. }) => tokio::select! {
+                    biased;
+                    () = work => {}
+                    last_seen = presence.departure() => progress.record_departure(last_seen),
+                },
+                None => work.await,
+            }
             step = Step::Next(transport);
         }
     }
 
-    /// Answers a suspended session with its configuration once it is admitted, or with an alert.
+    /// Answers a suspended session with its configuration once it is admitted, or with a refusal.
     async fn configure<'a>(
         &self,
         ConfigRequest { accepted, records, reply }: ConfigRequest,
         tls: &'a Tls,
         origin: Origin,
-        limits: BudgetLimits,
+        limits: HandshakeLimits<'_>,
+        presence: &Presence,
         info: &mut HandshakeInfo,
     ) -> Result<Admitted<'a>, HandshakeError> {
         let hello = accepted.client_hello();
@@ -160,16 +171,21 @@ impl Handshaker {
             let selection =
                 Selection::new(&hello, sni.as_deref(), tls, origin, TransportKind::Quic).await?;
             let resumes = will_resume(&records, &selection.config, name.as_deref());
-            match self.admit(&selection, info, Arc::default(), resumes, limits).await {
-                Some(progress) => {
-                    Ok((selection.config, Admitted { site: selection.site, progress }))
+            loop {
+                let departure = presence.departure();
+                match self.admit(&selection, info, Arc::default(), resumes, limits, departure).await
+                {
+                    Ok(progress) => {
+                        return Ok((selection.config, Admitted { site: selection.site, progress }));
+                    }
+                    Err(HandshakeError::Disconnected(_)) if presence.has_returned().await => {}
+                    Err(error) => return Err((Refusal::Temporary, error)),
                 }
-                None => Err((INTERNAL_ERROR, HandshakeError::SigningBudget)),
             }
         };
-        let (response, outcome): (Result<Arc<ServerConfig>, _>, _) = match choose.await {
+        let (response, outcome) = match choose.await {
             Ok((config, admitted)) => (Ok(config), Ok(admitted)),
-            Err((alert, error)) => (Err(AlertDescription::from(description(alert))), Err(error)),
+            Err((refusal, error)) => (Err(refusal), Err(error)),
         };
         // The session waits for this in the caller's fiber.
         let _ = reply.send(response);
@@ -218,7 +234,7 @@ fn handshake_error(
         (None, _, ConnectionError::TransportError(error)) => HandshakeError::Quic(error.code),
         // The reason may contain text from the client, which is kept out of the log.
         (None, ..) => {
-            admitted.inspect(|it| it.progress.record_disconnect());
+            admitted.inspect(|it| it.progress.record_departure(Instant::now()));
             HandshakeError::Disconnected(io::ErrorKind::ConnectionAborted.into())
         }
     }

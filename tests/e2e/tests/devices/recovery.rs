@@ -74,8 +74,9 @@ fn a_wrong_signature_reaches_no_client() {
         assert!(device.calls("C_Login") > logins, "{fault}");
     }
     device.faults("C_Sign corrupt");
+    // The device is restarted, so the refusal is temporary and has no alert.
     let error = cluster.connect(DEVICE_SITE).err().unwrap().to_string();
-    assert!(error.contains("InternalError"), "{error}");
+    assert!(error.contains("end of file"), "{error}");
 }
 
 #[test]

@@ -117,6 +117,7 @@ fn with_both_engines_down_open_connections_survive_and_the_proxy_recovers() {
     let started = Instant::now();
     let refused = run(stack.curl(&curl).arg(stack.url("/")));
     assert_ne!(refused.code, Some(0), "a handshake must fail without an engine");
+    assert!(!refused.stderr.contains("alert"), "browsers don't retry: {}", refused.stderr);
     assert!(
         started.elapsed() < Duration::from_secs(15),
         "the handshake failed only after {:?}",

@@ -44,26 +44,36 @@ fn a_distant_engine_that_is_the_only_one_serves_every_handshake() {
 
 #[test]
 #[ignore = "slow"]
-fn a_quic_flood_is_shed_and_newer_clients_are_served() {
+fn queued_quic_clients_are_served_if_they_wait_and_cost_no_signature_if_they_vanish() {
     let setup = Setup::start(1, "[limits]\nsignatures-per-site = 1");
     setup.relays[0].set_delay(DELAY);
-    tokio::runtime::Runtime::new().unwrap().block_on(async {
+    let connect = |count| {
         let tls = http3::tls_config_with_ca(&setup.stack.ca()).unwrap();
         let client = http3::Client::new(setup.proxy.tls, tls).unwrap();
         let mut visitors = JoinSet::new();
-        // Five times the capacity, but too few clients to reach the queue's limit or a timeout.
-        for _ in 0..100 {
-            let client = client.clone();
+        for client in std::iter::repeat_n(client, count) {
             visitors.spawn(async move { client.connect("localhost").await?.get("/").await });
-            tokio::time::sleep(DELAY / 5).await;
         }
-        let outcomes = visitors.join_all().await;
-        let errors: Vec<_> = outcomes.iter().filter_map(|it| it.as_ref().err()).collect();
-        assert!(errors.iter().all(|it| it.to_string().ends_with("error 80")), "{errors:?}");
-        let mut after_refusal = outcomes.iter().skip_while(|it| it.is_ok());
-        assert!(after_refusal.any(Result::is_ok), "{outcomes:?}");
-        client.connect("localhost").await.unwrap();
-    });
+        visitors
+    };
+    // The last one waits for ten seconds, and repeats its hello three times.
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let outcomes = runtime.block_on(async { connect(25).join_all().await });
+    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+
+    let queued = || {
+        let metrics = setup.proxy.page("/metrics");
+        let value = metrics.lines().find_map(|it| it.strip_prefix("hsm_proxy_signing_queue "));
+        value.unwrap().parse::<u64>().unwrap()
+    };
+    let before = setup.answers()[0];
+    let _visitors = runtime.block_on(async { connect(200) });
+    wait::eventually("the clients are queued", || queued() >= 150);
+    // Without their runtime, they send nothing more.
+    drop(runtime);
+    wait::eventually("the queue is empty", || queued() == 0);
+    let signatures = setup.answers()[0] - before;
+    assert!(signatures < 100, "{signatures}");
 }
 
 struct Setup {

@@ -17,6 +17,8 @@ use tokio::sync::oneshot;
 
 use super::keys::{InitialKeys, Padding, packet_keys};
 use crate::peers::connection::Handshake;
+use crate::signing::in_progress;
+use crate::tls::handshake::alert::{Refusal, description};
 use crate::tls::handshake::established::handshake_details;
 
 /// Maximum length of a ClientHello. A browser's takes about 2 KiB.
@@ -30,7 +32,7 @@ pub(super) struct ConfigRequest {
     pub(super) accepted: Box<Accepted>,
     /// The ClientHello wrapped in TLS records, as it would arrive over TCP.
     pub(super) records: Vec<u8>,
-    pub(super) reply: oneshot::Sender<Result<Arc<ServerConfig>, AlertDescription>>,
+    pub(super) reply: oneshot::Sender<Result<Arc<ServerConfig>, Refusal>>,
 }
 
 /// The results of a finished handshake.
@@ -72,7 +74,19 @@ impl SessionFactory {
     /// Stores the error, and returns the transport error for the client.
     fn fail(&self, error: rustls::Error, alert: AlertDescription) -> TransportError {
         *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
-        alert_error(alert)
+        match in_progress::current() {
+            Some(handshake) if handshake.is_failure_temporary() => {
+                refusal_error(Refusal::Temporary)
+            }
+            _ => alert_error(alert),
+        }
+    }
+}
+
+fn refusal_error(refusal: Refusal) -> TransportError {
+    match refusal {
+        Refusal::Alert(alert) => alert_error(description(alert).into()),
+        Refusal::Temporary => TransportErrorCode::CONNECTION_REFUSED.into(),
     }
 }
 
@@ -149,7 +163,7 @@ impl Session {
             drop(reply);
         }
         match handshake_fiber::wait(response) {
-            Ok(Ok(reply)) => reply.map(Some).map_err(alert_error),
+            Ok(Ok(reply)) => reply.map(Some).map_err(refusal_error),
             _ => Err(alert_error(AlertDescription::InternalError)),
         }
     }
