@@ -2,6 +2,7 @@
 //! connections and upstreams.
 
 mod accept;
+mod backlog;
 mod client;
 mod datagrams;
 mod drain;

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::convert::Infallible;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::pin;
 use std::rc::Rc;
@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
+use super::backlog::{Backlog, Batches, Resize, Totals};
 use super::client::ListenerInfo;
 use super::{CloseSignal, Worker, listener};
 use crate::config::ListenerKind;
@@ -40,21 +41,51 @@ impl Worker {
         if kind == ListenerKind::Tls {
             self.await_first_login(&mut stop).await;
         }
+        // The socket may come from a process that was killed while its queue was short.
+        self.resize(&listener, Some(Resize::Grow(listener::BACKLOG)));
+        let mut batches = Batches::new();
+        let mut backlog = Backlog::new();
+        let mut total_accepted = 0;
         loop {
+            let mut accept = pin!(listener::accept(&listener));
+            let next = poll_fn(|cx| {
+                let polled = accept.as_mut().poll(cx);
+                if polled.is_pending() {
+                    batches.on_empty();
+                    self.resize(&listener, backlog.on_empty());
+                }
+                polled
+            });
             let accepted = tokio::select! {
                 biased;
                 () = stop.requested() => {
+                    // Another process may continue to use the socket.
+                    self.resize(&listener, backlog.on_empty());
                     return self.accept_queued(&listener, &listener_info, &drain_guard);
                 }
-                accepted = listener::accept(&listener) => accepted,
+                accepted = next => accepted,
             };
             match accepted {
                 Ok((stream, remote)) => {
-                    let Some(permit) = cancel_on(stop.requested(), self.acquire_permit()).await
-                    else {
-                        return;
+                    let permit = match self.shared.connections.try_acquire() {
+                        Ok(permit) => Some(permit),
+                        Err(_) => {
+                            // The clients wait for a connection, and not for this worker.
+                            self.resize(&listener, backlog.on_empty());
+                            cancel_on(stop.requested(), self.await_permit()).await
+                        }
                     };
+                    let Some(permit) = permit else { return };
                     self.spawn(stream, remote, &listener_info, permit, &drain_guard);
+                    total_accepted += 1;
+                    if batches.count() {
+                        let totals = Totals {
+                            accepted: total_accepted,
+                            departed: listener_info.departures.get(),
+                        };
+                        self.resize(&listener, backlog.on_full_batch(totals, Instant::now()));
+                        batches.next_turn().await;
+                    }
                 }
                 Err(error) if is_exhaustion(&error) => {
                     if let Some(suppressed) = self.shared.log_throttles.accept.admit() {
@@ -63,6 +94,7 @@ impl Worker {
                             LimitNOFILE?");
                     }
                     self.shared.metrics.shortages.record(Shortage::Descriptors);
+                    self.resize(&listener, backlog.on_empty());
                     sleep(ACCEPT_BACKOFF).await;
                 }
                 // The client has disconnected before it was accepted, which does not affect other
@@ -70,6 +102,18 @@ impl Worker {
                 Err(error) => tracing::debug!(%error, "accept"),
             }
         }
+    }
+
+    fn resize(&self, listener: &TcpListener, resize: Option<Resize>) {
+        let length = match resize {
+            None => return,
+            Some(Resize::Grow(length)) => length,
+            Some(Resize::Shrink(length)) => {
+                self.shared.metrics.shortages.record(Shortage::Cpu);
+                length
+            }
+        };
+        listener::set_backlog(listener, length, self.shared.engine_status.workers());
     }
 
     /// Accepts the connections that are waiting in the kernel. If the socket were closed before,
@@ -97,11 +141,7 @@ impl Worker {
     }
 
     /// Waits for a permit under `limits.connections`.
-    async fn acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
-        let connections = &self.shared.connections;
-        if let Ok(permit) = connections.try_acquire() {
-            return Some(permit);
-        }
+    async fn await_permit(&self) -> Option<OwnedSemaphorePermit> {
         if let Some(suppressed) = self.shared.log_throttles.connection_limit.admit() {
             let limit = self.serving().generation.limits.connections;
             tracing::warn!(
@@ -112,7 +152,8 @@ impl Worker {
         }
         let metrics = &self.shared.metrics;
         metrics.connections.limited();
-        metrics.shortages.during(Shortage::Connections, connections.acquire()).await.ok()
+        let permit = self.shared.connections.acquire();
+        metrics.shortages.during(Shortage::Connections, permit).await.ok()
     }
 }
 

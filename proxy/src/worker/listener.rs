@@ -9,8 +9,9 @@ use tokio::net::TcpStream;
 
 use crate::pace::limit_unsent;
 
-/// How many connections the kernel completes before the proxy accepts them.
-pub(crate) const BACKLOG: i32 = 4096;
+/// How many connections the kernel completes before the proxy accepts them, except during an
+/// [overload](super::backlog).
+pub(crate) const BACKLOG: u32 = 4096;
 
 /// Opens a listening socket for each worker on the same address. The kernel distributes connections
 /// among them (`SO_REUSEPORT`, see `socket(7)`). The sockets are non-blocking.
@@ -98,7 +99,7 @@ fn listen(socket: Socket, address: SocketAddr) -> io::Result<TcpListener> {
     socket.set_nonblocking(true)?;
     configure(&socket)?;
     socket.bind(&address.into())?;
-    socket.listen(BACKLOG)?;
+    socket.listen(BACKLOG.cast_signed())?;
     Ok(socket.into())
 }
 
@@ -108,6 +109,24 @@ fn listen(socket: Socket, address: SocketAddr) -> io::Result<TcpListener> {
 fn configure(listener: &Socket) -> io::Result<()> {
     limit_unsent(listener);
     listener.set_tcp_nodelay(true)
+}
+
+/// Changes the length of a socket's queue, which is given for one worker. Connections that are
+/// already in it stay.
+pub(super) fn set_backlog(listener: &tokio::net::TcpListener, length: u32, workers: usize) {
+    let socket = SockRef::from(listener);
+    let length = if socket.reuse_port().unwrap_or(false) {
+        length as usize
+    } else if length < BACKLOG {
+        // The socket is from a service manager, and all workers share it.
+        length as usize * workers
+    } else {
+        // The kernel's maximum is no less than what the service manager has asked for.
+        usize::MAX
+    };
+    if let Err(error) = socket.listen(length.try_into().unwrap_or(i32::MAX)) {
+        tracing::warn!(%error, "can't change the backlog of a listening socket");
+    }
 }
 
 /// Returns the proxy's address on all connections of this socket. `None` if it can differ: the
