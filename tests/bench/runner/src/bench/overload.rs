@@ -50,8 +50,11 @@ const SERVERS: [(&str, Server); 6] = [
 const PATIENT: &str = "patient";
 
 /// Threads that compete with a P-256 server for its core. At the server's full speed, the client
-/// would lack the CPU time and the ports for an overload.
-const BUSY_THREADS: usize = 5;
+/// would lack the CPU time and the ports for an overload. A fast machine gets more threads.
+const MIN_BUSY_THREADS: usize = 5;
+
+/// More threads would make the server wait too long for its turn on the core.
+const MAX_BUSY_THREADS: usize = 20;
 
 /// How often an invalid row is measured. A row that misses its goal is not repeated.
 const MAX_ATTEMPTS: usize = 4;
@@ -162,7 +165,7 @@ impl Trial<'_> {
                 slow_engine::measure(&cluster, &sockets, &relay, delay, offer, row)
             }
             Load::Burst => {
-                let count = (2.0 * self.capacity(Site::Rsa4096)?.0).ceil();
+                let count = (2.0 * self.capacity(Site::Rsa4096, 0)?.0).ceil();
                 let peer = self.start(settings)?;
                 let options = format!("--count {count} --concurrency {count}");
                 let report = self.client.offer(&peer, Site::Rsa4096, &options)?.report()?;
@@ -196,7 +199,15 @@ impl Trial<'_> {
         factor: f64,
         row: &mut Row,
     ) -> Result<(), Error> {
-        let (capacity, speed) = self.capacity(site)?;
+        let mut busy_threads = if site == Site::P256 { MIN_BUSY_THREADS } else { 0 };
+        let (mut capacity, mut speed) = self.capacity(site, busy_threads)?;
+        if site == Site::P256 {
+            while factor * capacity > flood::MAX_RATE && busy_threads < MAX_BUSY_THREADS {
+                busy_threads += MIN_BUSY_THREADS;
+                (capacity, speed) = self.capacity(site, busy_threads)?;
+            }
+            row.add("busy threads", busy_threads as f64);
+        }
         if let Server::Nginx { is_limited: true } | Server::Haproxy { is_limited: true } =
             self.server
         {
@@ -204,7 +215,7 @@ impl Trial<'_> {
         }
         let mut peer = self.start(settings)?;
         let flood = flood::Flood { site, capacity, speed, factor, seconds: self.bench.seconds };
-        self.with_cpu_limit(&peer, site, || {
+        self.with_cpu_limit(&peer, busy_threads, || {
             flood.measure(&self.client, &peer, self.settings.cores, row)
         })?;
         peer.check()
@@ -213,7 +224,7 @@ impl Trial<'_> {
     /// Measures handshakes per second in a closed loop, on an instance without limits or relays.
     ///
     /// Also returns the [speed of the core](core_speed) during that time.
-    fn capacity(&self, site: Site) -> Result<(f64, f64), Error> {
+    fn capacity(&self, site: Site, busy_threads: usize) -> Result<(f64, f64), Error> {
         let directory = tempfile::tempdir_in(self.settings.scratch)?;
         let scratch = directory.path();
         // What further workers cost on one core must count against their goodput.
@@ -225,7 +236,7 @@ impl Trial<'_> {
         let offer =
             |limit| self.client.offer(&peer, site, &format!("{limit} --concurrency {concurrency}"));
         offer("--duration 1s")?.finish(&peer)?;
-        self.with_cpu_limit(&peer, site, || {
+        self.with_cpu_limit(&peer, busy_threads, || {
             let load = offer("--duration 3s")?;
             let speed = core_speed::measure(self.settings.cores, Duration::from_secs(3))?;
             let load = load.finish(&peer)?;
@@ -247,14 +258,14 @@ impl Trial<'_> {
         Ok(peer)
     }
 
-    /// Runs `work`. For P-256, the process that terminates TLS has only a share of its core.
+    /// Runs `work`, while the process that terminates TLS shares its core with `busy_threads`.
     fn with_cpu_limit<T>(
         &self,
         peer: &Peer,
-        site: Site,
+        busy_threads: usize,
         work: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        if site != Site::P256 {
+        if busy_threads == 0 {
             return work();
         }
         let cores = self.settings.cores;
@@ -268,8 +279,13 @@ impl Trial<'_> {
             }
         };
         std::thread::scope(|scope| {
-            let start = || Ok([(); BUSY_THREADS].map(|()| scope.spawn(spin)));
-            let result = cores.pinned_to_server_core(start).and_then(|_| work());
+            let start = || {
+                for _ in 0..busy_threads {
+                    scope.spawn(spin);
+                }
+                Ok(())
+            };
+            let result = cores.pinned_to_server_core(start).and_then(|()| work());
             is_done.store(true, Relaxed);
             result
         })

@@ -14,6 +14,10 @@ use xtask::error::Error;
 
 const CLIENT_TIMEOUT_MS: f64 = 3000.0;
 
+/// The highest rate that the client can offer if no connection is refused, so that each holds a
+/// socket until its timeout. `connect` becomes slow beyond the 14,116 even ephemeral ports.
+pub(super) const MAX_RATE: f64 = 14_000.0 / (CLIENT_TIMEOUT_MS / 1000.0);
+
 /// Handshakes per second with the other site.
 const LIGHT_RATE: f64 = 10.0;
 
