@@ -96,6 +96,21 @@ jobs:
           export HSM_TEST_BIN_DIR="$PWD/target/release"
           cargo xtask test --manual --no-capture no_cell_fails
 
+  load-generators:
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1.95-bookworm
+      # The test creates cgroups with CPU quotas, which it can do only below the real root cgroup.
+      options: --init --privileged --cgroupns host
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/tools
+      - run: cargo build --release --locked --bin hsm --bin hsm-engine --bin hsm-proxy
+      - run: |
+          export HSM_TEST_BIN_DIR="$PWD/target/release"
+          cargo xtask test --manual --no-capture no_cell_has_more_failures
+
   calibration:
     runs-on: ubuntu-24.04
     container: rust:1.95-bookworm

@@ -17,7 +17,7 @@ pub fn nginx(program: &Path, directory: &Path, http: &str, address: SocketAddr) 
     let file = directory.join("nginx.conf");
     let text = format!(
         "daemon off;\nmaster_process off;\nerror_log stderr error;\npid {dir}/nginx.pid;\n\
-         events {{}}\n\
+         events {{ worker_connections 8192; }}\n\
          http {{\n access_log off;\n client_body_temp_path {dir}/body;\n proxy_temp_path \
          {dir}/proxy;\n\
          fastcgi_temp_path {dir}/f;\n uwsgi_temp_path {dir}/u;\n scgi_temp_path {dir}/s;\n\

@@ -20,6 +20,7 @@ mod guards;
 mod http2_upstreams;
 mod http3;
 mod listed_routes;
+mod load_generators;
 mod machine_size;
 mod main_job;
 mod ml_dsa;
