@@ -109,6 +109,7 @@ fn command(cell: &Cell, url: &str, seconds: u64) -> Command {
         Tool::Wrk => format!("-t 1 -c {clients} -d {seconds}s --timeout 60s"),
     };
     command.args(options.split(' '));
+    command.env("OPENSSL_CONF", source_path("load_generators/openssl.cnf"));
     match (cell.tool, cell.connections) {
         (Tool::Ab, Connections::KeepAlive) => command.arg("-k"),
         (Tool::Hey, Connections::Close) => command.arg("-disable-keepalive"),
