@@ -90,7 +90,8 @@ impl Flood {
         row.add("p99 ms", report.latency_ms.p99);
         row.add("refused", report.failed - abandoned);
         row.add("abandoned", abandoned);
-        row.judge("recovery s", recovery, Goal::AtMost(3.0));
+        // The last clients of the flood are not refused, so they may wait until their timeout.
+        row.judge("recovery s", recovery, Goal::AtMost(CLIENT_TIMEOUT_MS / 1000.0 + 1.0));
         if let Some(load) = other_site {
             let report = load.report()?;
             row.judge("other site lost", report.failed, Goal::AtMost(0.0));
