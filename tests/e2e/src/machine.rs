@@ -94,11 +94,11 @@ impl Machine {
         }
         std::fs::create_dir(path.join("programs")).expect("a writable directory");
         std::fs::create_dir(path.join("libraries")).expect("a writable directory");
-        // Mimics a clone of the repository after `cargo xtask release`.
+        // Mimics a clone of the repository after `cargo build --release`.
         let clone = path.join("clone");
         let programs = binary("hsm");
         std::fs::create_dir_all(clone.join("target")).expect("a writable directory");
-        symlink(programs.parent().expect("a file"), clone.join("target/shipped"))
+        symlink(programs.parent().expect("a file"), clone.join("target/release"))
             .expect("a writable directory");
         symlink(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs"), clone.join("docs"))
             .expect("a writable directory");
@@ -126,7 +126,7 @@ impl Machine {
         machine.follow_doc_section(
             &[OPERATIONS],
             "## 1. Programs and users",
-            &[("cargo xtask release", ""), (" target/shipped/hsm-proxy", "")],
+            &[("cargo xtask release", ""), (" target/release/hsm-proxy", "")],
         );
         let uid = machine.run("id -u hsm-proxy").success();
         machine.follow_doc_section(&[OPERATIONS], "## 2. The engines", &[("990", uid.trim())]);

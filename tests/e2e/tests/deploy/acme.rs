@@ -194,7 +194,7 @@ fn renew_wildcard(machine: &Machine) {
 fn move_to_a_new_machine(old: &Machine) -> Machine {
     let new = old.boot_successor();
     new.run("rm -f /etc/resolv.conf; echo nameserver 127.0.0.1 >/etc/resolv.conf").success();
-    new.run("cd target/shipped; install -t /usr/local/bin hsm hsm-engine hsm-proxy").success();
+    new.run("cd target/release; install -t /usr/local/bin hsm hsm-engine hsm-proxy").success();
     new.run(&format!("echo '{}' >root", old.run("cat root").success())).success();
     old.run("umask 077; echo correct horse >/root/hsm-admin.password").success();
     save(old, "/etc/acme.pem", &new);

@@ -29,7 +29,7 @@ const RECOVERY: &str = "--recovery-dir /media/safe";
 fn prepare(machine: Machine) -> Machine {
     write(&machine, ANSWERS, &documented_answers());
     write(&machine, "/etc/users.conf", USERS);
-    machine.run("install -t /usr/local/bin target/shipped/hsm-device-link").success();
+    machine.run("install -t /usr/local/bin target/release/hsm-device-link").success();
     let files = format!("mkdir /media/safe && umask 077 && echo {PIN} >/root/pin");
     machine.run(&format!("systemd-sysusers /etc/users.conf && {files}")).success();
     machine
@@ -241,7 +241,7 @@ fn a_restore_with_device_unsealing_resumes_after_a_password_reset() {
     for uid in uids.lines() {
         new.run(&format!("useradd --system --uid {uid} other{uid}")).success();
     }
-    new.run("mkdir /media/safe; install -t /usr/local/bin target/shipped/hsm-device-link")
+    new.run("mkdir /media/safe; install -t /usr/local/bin target/release/hsm-device-link")
         .success();
 
     let restore = format!("{RESTORE_COMMAND} {RECOVERY}");
@@ -400,7 +400,7 @@ fn a_kms_serves_and_unseals() {
         format!("[default]\naws_access_key_id={id}\naws_secret_access_key={secret}\n");
     write(&machine, "/etc/aws", &credentials);
     machine.run("chmod 600 /etc/aws").success();
-    serve(&machine, "target/shipped/hsm-kms run --config /etc/kms.toml", 4599);
+    serve(&machine, "target/release/hsm-kms run --config /etc/kms.toml", 4599);
 
     // Both of the link's default addresses are replaced by loopback ones.
     let options = "--device aws-kms:us-east-1 --device-env AWS_SHARED_CREDENTIALS_FILE=/etc/aws \

@@ -9,7 +9,7 @@ const CONFIG: &str = "/etc/hsm-engine/engine.toml";
 #[ignore = "needs privileged, systemd, iproute2"]
 fn check_and_reload_report_the_truth_under_systemd() {
     let machine = Machine::boot();
-    let programs = [("cargo xtask release", ""), (" target/shipped/hsm-proxy", "")];
+    let programs = [("cargo xtask release", ""), (" target/release/hsm-proxy", "")];
     machine.follow_doc_section(&[OPERATIONS], "## 1. Programs and users", &programs);
     let uid = machine.run("id -u hsm-proxy").success();
     machine.follow_doc_section(&[OPERATIONS], "## 2. The engines", &[("990", uid.trim())]);

@@ -165,7 +165,7 @@ fn a_blank_machine_serves_the_site_after_the_documented_restore() {
     let steps = page::steps(&[BACKUP_PAGE], RESTORE);
     assert!(steps.len() <= 5 && steps.iter().all(|step| matches!(step, Step::Command(_))));
     new.run("cp -p /etc/saved/identity.txt /root").success();
-    let install = "cd target/shipped; install -t /usr/local/bin hsm hsm-engine hsm-proxy";
+    let install = "cd target/release; install -t /usr/local/bin hsm hsm-engine hsm-proxy";
     let transcript = new.follow_doc_section(
         &[BACKUP_PAGE],
         RESTORE,

@@ -95,7 +95,7 @@ fn rescue_the_store(machine: &Machine, files: &str, label: &str) {
 
 /// Installs the gateway, and returns a command that creates a key through it.
 fn add_the_kms_gateway(machine: &Machine) -> String {
-    machine.follow_doc_section(&[KMS_PAGE], "### Without packages", &[("release", "shipped")]);
+    machine.follow_doc_section(&[KMS_PAGE], "### Without packages", &[]);
     let transcript = machine.follow_doc_section(
         &[KMS_PAGE],
         "## Setup",

@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) fn machine() -> Machine {
     tool::require_all(["curl", "openssl", "python3"]);
     let machine = Machine::boot();
-    machine.run("cd target/shipped; install -t /usr/local/bin hsm hsm-engine hsm-proxy").success();
+    machine.run("cd target/release; install -t /usr/local/bin hsm hsm-engine hsm-proxy").success();
     machine.run("echo a page > index.html").success();
     serve(&machine, "python3 -m http.server 3000 --bind 127.0.0.1", 3000);
     machine

@@ -110,7 +110,7 @@ fn nginx_is_restored_and_gets_a_second_site() {
     follow_recipe(old, NGINX, &start_ca(old));
     let new = &old.boot_successor();
     let _log = LogOnFailure(new);
-    let install = "cd target/shipped && install -t /usr/local/bin hsm hsm-engine hsm-proxy && \
+    let install = "cd target/release && install -t /usr/local/bin hsm hsm-engine hsm-proxy && \
                    install -t /usr/local/lib libhsm_pkcs11.so && mkdir /var/log/nginx \
                    /var/lib/nginx && cp /lib/systemd/system/nginx.service /etc/systemd/system";
     new.run(install).success();

@@ -141,7 +141,7 @@ fn await_a_change(writer: &Machine, reader: &Machine) {
 fn machine_with_a_site() -> Machine {
     let machine = Machine::with_pkcs11_library();
     machine.follow_doc_section(&PAGES, "## 4. A key and its certificate", &[]);
-    let prepare = "set -e; install -t /usr/local/bin target/shipped/hsm-proxy
+    let prepare = "set -e; install -t /usr/local/bin target/release/hsm-proxy
         ca=/etc/hsm-proxy/site-ca.pem
         openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=CA \
             -days 100 -keyout site-ca.key -out $ca

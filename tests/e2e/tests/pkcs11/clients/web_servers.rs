@@ -25,7 +25,7 @@ fn generate_signing_key(machine: &Machine) {
 fn reboot(machine: &Machine) {
     machine.reboot();
     machine.await_engines();
-    let handshake = format!("target/shipped/hsm-loadtest handshakes --count 1 {LOAD}");
+    let handshake = format!("target/release/hsm-loadtest handshakes --count 1 {LOAD}");
     wait::eventually("the server has started", || machine.run(&handshake).code == Some(0));
 }
 
@@ -35,7 +35,7 @@ fn kill_engines(machine: &Machine) {
     let limits = "--max-latency 60s --max-restart 60s";
     let drill = |engine| format!("drill --state-dir drill --kill {engine} --count 150 {limits}");
     // A worker stays with its engine until that fails, so all may be using engine 1.
-    let first = machine.run(&format!("target/shipped/hsm-loadtest {} {LOAD}", drill(0)));
+    let first = machine.run(&format!("target/release/hsm-loadtest {} {LOAD}", drill(0)));
     let was_unused = first.stderr.contains("signed none");
     assert!(was_unused || first.code == Some(0), "{first:?}");
     load(machine, &drill(1));
@@ -59,7 +59,7 @@ fn kill_engines_and_worker(machine: &Machine, service: &str) {
 
 #[track_caller]
 fn load(machine: &Machine, arguments: &str) {
-    let output = machine.run(&format!("target/shipped/hsm-loadtest {arguments} {LOAD}"));
+    let output = machine.run(&format!("target/release/hsm-loadtest {arguments} {LOAD}"));
     let log = "cat /run/services.log /var/log/*/error.log | tail -n 30";
     assert_eq!(output.code, Some(0), "{arguments}: {}\n{}", output.stdout, machine.run(log).stdout);
 }
@@ -69,7 +69,7 @@ fn load(machine: &Machine, arguments: &str) {
 #[track_caller]
 fn reload(machine: &Machine, service: &str) {
     let line = format!(
-        "target/shipped/hsm-loadtest handshakes --count 150 {LOAD} & load=$!; while kill -0 $load; \
+        "target/release/hsm-loadtest handshakes --count 150 {LOAD} & load=$!; while kill -0 $load; \
          do systemctl reload {service} || exit 1; sleep 0.5; done; wait $load"
     );
     machine.run(&line).success();
@@ -86,7 +86,7 @@ fn change_password(machine: &Machine) {
                   --user admin user change-password www --new-password-file /etc/hsm/www.password";
     machine.run(change).success();
     let handshakes =
-        || machine.run(&format!("target/shipped/hsm-loadtest handshakes --count 64 {LOAD}")).code;
+        || machine.run(&format!("target/release/hsm-loadtest handshakes --count 64 {LOAD}")).code;
     // The session ended with the old password.
     assert_ne!(handshakes(), Some(0));
     machine.run("systemctl reload nginx").success();
