@@ -13,6 +13,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::failure::Failure;
 use crate::target::Target;
+use crate::target::request_path::RequestPath;
 
 /// How long the server may take to close the connection after the client's `close_notify`. This is
 /// not part of the latency.
@@ -97,10 +98,15 @@ impl Connection {
         }
     }
 
-    /// Requests `/` and reads the response to its end.
-    pub(crate) async fn request(&mut self, name: &ServerName<'_>) -> Result<(), Failure> {
+    /// Requests `path` and reads the response to its end.
+    pub(crate) async fn request(
+        &mut self,
+        name: &ServerName<'_>,
+        path: &RequestPath,
+    ) -> Result<(), Failure> {
         let request = format!(
-            "GET / HTTP/1.1\r\nhost: {}\r\nuser-agent: hsm-loadtest\r\nconnection: close\r\n\r\n",
+            "GET {path} HTTP/1.1\r\nhost: {}\r\nuser-agent: hsm-loadtest\r\n\
+             connection: close\r\n\r\n",
             name.to_str()
         );
         self.stream.write_all(request.as_bytes()).await.map_err(Failure::from_stream)?;

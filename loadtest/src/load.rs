@@ -272,9 +272,9 @@ async fn run_handshake(
     if tally.borrow().negotiated.is_none() {
         tally.borrow_mut().negotiated = Some(connection.negotiated());
     }
-    if target.request {
+    if let Some(path) = &target.request {
         // Boxed, so that its buffer doesn't enlarge each of thousands of tasks.
-        tokio::time::timeout_at(deadline.into(), Box::pin(connection.request(&name)))
+        tokio::time::timeout_at(deadline.into(), Box::pin(connection.request(&name, path)))
             .await
             .map_err(|_| Failure::Timeout)??;
     }

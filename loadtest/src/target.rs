@@ -2,6 +2,7 @@
 
 mod base_point;
 pub(crate) mod names;
+pub(crate) mod request_path;
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -20,6 +21,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::target::base_point::{BasePoint, HybridBasePoint};
 use crate::target::names::{Numbers, ServerNames};
+use crate::target::request_path::RequestPath;
 use crate::trust::Verifier;
 
 /// The size of each client's session cache. A client talks to only one server.
@@ -37,8 +39,8 @@ pub struct Target {
     pub(crate) verifier: Arc<Verifier>,
     /// Whether every handshake but a client's first must resume a session.
     pub(crate) resume: bool,
-    /// Whether to make an HTTP request on each connection.
-    pub(crate) request: bool,
+    /// The path to request on each connection, if any.
+    pub(crate) request: Option<RequestPath>,
     /// One in this many signatures is verified.
     pub(crate) verify_one_in: u32,
 }
@@ -149,7 +151,7 @@ impl Target {
             connector: TlsConnector::from(Arc::new(config)),
             verifier,
             resume: options.resume,
-            request: options.request,
+            request: options.request.then(RequestPath::root),
             verify_one_in: options.verify_one_in.get(),
         })
     }

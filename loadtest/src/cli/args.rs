@@ -13,6 +13,7 @@ use crate::load::Load;
 use crate::report::Report;
 use crate::schedule::LoadLimit;
 use crate::target::names::Numbers;
+use crate::target::request_path::RequestPath;
 use crate::target::{KeyExchange, Target, TargetError, TargetOptions, TlsVersion};
 use crate::time::parse_duration;
 
@@ -321,9 +322,16 @@ pub struct LoadArgs {
     /// the previous one.
     #[arg(long, help_heading = "TLS")]
     resume: bool,
-    /// Also request / on each connection. Any status but 2xx and 3xx counts as a failure.
-    #[arg(long, help_heading = "Load")]
-    request: bool,
+    /// Also request this path on each connection, or / if none is given. Any status but 2xx and 3xx
+    /// counts as a failure.
+    #[arg(
+        long,
+        value_name = "PATH",
+        num_args = 0..=1,
+        default_missing_value = "/",
+        help_heading = "Load"
+    )]
+    request: Option<RequestPath>,
     /// Verify the signature of only one in N handshakes. Verification is a quarter of a handshake's
     /// cost for the client. This helps if the client has no more CPU time than the server.
     #[arg(long, value_name = "N", default_value = "1", help_heading = "TLS")]
@@ -355,15 +363,18 @@ impl LoadArgs {
             version: self.tls,
             key_exchange: self.key_exchange,
             resume: self.resume,
-            request: self.request,
+            request: self.request.is_some(),
             verify_one_in: self.verify_one_in,
         };
         let duration = LoadLimit::Duration(self.duration.unwrap_or(DEFAULT_DURATION));
         let concurrency = self.concurrency.unwrap_or(DEFAULT_CONCURRENCY);
         // Each concurrent handshake needs a file descriptor.
         keycore_files::raise_open_files(u64::from(concurrency) + 64);
+        let mut target = new_target(&options, other_cas)?;
+        // `TargetOptions` is released and exhaustive, so it can't carry the path.
+        target.request.clone_from(&self.request);
         Ok(Load {
-            target: new_target(&options, other_cas)?,
+            target,
             extent: self.count.map_or(duration, LoadLimit::Count),
             rate: self.rate,
             concurrency,
@@ -444,6 +455,23 @@ mod tests {
         assert!(
             Cli::try_parse_from(["hsm-loadtest", "drill", "--kill", "0", "--at", "3s"]).is_ok()
         );
+    }
+
+    #[test]
+    fn the_path_of_a_request_is_optional() {
+        let path = |options: &[&str]| {
+            let line = [&["hsm-loadtest", "drill"], options, &["--kill", "0"]].concat();
+            let Command::Drill { args, .. } = Cli::try_parse_from(line).ok()?.command else {
+                panic!("another command")
+            };
+            Some(args.load.request.map(|path| path.to_string()).unwrap_or_default())
+        };
+        assert_eq!(path(&[]).unwrap(), "");
+        assert_eq!(path(&["--request"]).unwrap(), "/");
+        assert_eq!(path(&["--request", "/health?a=%20"]).unwrap(), "/health?a=%20");
+        for invalid in ["", "health", "https://a/", "/a b", "/a\r\nb: c", "/a#b", "/ä"] {
+            assert_eq!(path(&["--request", invalid]), None, "{invalid}");
+        }
     }
 
     #[test]

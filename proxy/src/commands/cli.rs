@@ -118,7 +118,7 @@ enum Command {
     /// the drill could not run.
     #[command(after_help = "Examples:
   hsm-proxy drill --freeze 0 --for 10s
-  hsm-proxy drill --state-dir .hsm-dev --kill 0 --request --yes")]
+  hsm-proxy drill --state-dir .hsm-dev --kill 0 --request /health --yes")]
     Drill(Box<drill::Options>),
     #[command(flatten)]
     Manual(keycore_service::manual::Manual),
