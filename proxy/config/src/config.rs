@@ -11,6 +11,8 @@ mod cors;
 mod destination;
 mod dropped_headers;
 mod error;
+mod example;
+mod file_order;
 mod files;
 mod foreign_directives;
 mod from_str;

@@ -8,7 +8,10 @@ use std::path::{Path, PathBuf};
 use keycore_files::{NotText, correction, key_on_line, nearest, unknown_key};
 use toml::de::DeTable;
 
-use super::{Config, foreign_directives};
+use super::{Config, example, file_order, foreign_directives};
+
+/// The most keys that a message lists. A site has over 60, which nobody reads in one line.
+const MAX_LISTED_KEYS: usize = 12;
 
 /// An invalid configuration, with the position of the error and a suggested fix.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,7 +30,7 @@ impl ConfigError {
             .or_else(|| array_of_tables_hint(text, span.as_ref()?))
             .or_else(|| {
                 correction(text, span.clone()?, message, |changed| {
-                    let Err(error) = toml::from_str::<Config>(changed) else { return Ok(()) };
+                    let Err(error) = file_order::parse(changed) else { return Ok(()) };
                     let message = error.message();
                     Err((
                         error.span().map_or(0, |span| span.start),
@@ -36,6 +39,8 @@ impl ConfigError {
                 })
             });
         let message = improved.as_deref().unwrap_or(message);
+        // The other corrections show a valid value themselves.
+        let names_only_a_type = improved.is_some() && message.starts_with("expected ");
         let mut message = match advice(message) {
             Some(advice) => format!("{message}: {advice}"),
             None => message.to_owned(),
@@ -45,6 +50,11 @@ impl ConfigError {
             && let Some(key) = span.as_ref().and_then(|span| key_on_line(text, span.start))
         {
             message += &format!(" (key `{key}`)");
+        }
+        if names_only_a_type
+            && let Some(line) = span.as_ref().and_then(|span| example::for_key_at(text, span.start))
+        {
+            message += &format!("; for example: {line}");
         }
         Self::at(text, span, message)
     }
@@ -117,14 +127,21 @@ fn unknown_key_hint(message: &str) -> Option<String> {
     let advice = foreign_directives::advice(unknown, &known)
         .or_else(|| (unknown == "include").then(|| "it belongs above the first table".to_owned()))
         .or_else(|| table_with(unknown).map(|table| format!("it belongs in {table}")))
-        .or_else(|| nearest(unknown, known).map(|known| format!("did you mean `{known}`?")))
+        .or_else(|| {
+            let similar = nearest(unknown, known.iter().copied())?;
+            Some(format!("did you mean `{similar}`?"))
+        })
         .or_else(|| {
             let suggestion = foreign_directives::equivalent_key(unknown)?;
             Some(match suggestion {
                 "site" | "route" | "upstream" => format!("did you mean a table [[{suggestion}]]?"),
                 _ => format!("did you mean `{suggestion}` in {}?", table_with(suggestion)?),
             })
-        })?;
+        })
+        .unwrap_or_else(|| match known.len() {
+            1..=MAX_LISTED_KEYS => format!("the keys are `{}`", known.join("`, `")),
+            _ => "docs/configuration.md lists the keys of each table".to_owned(),
+        });
     Some(format!("unknown key `{unknown}`; {advice}"))
 }
 
@@ -193,6 +210,11 @@ mod tests {
             ("timeout = '5s'", "did you mean `upstream-response`?"),
             ("reverse_proxy = 'http://b'", "did you mean `to`?"),
             ("[[site.route]]", "a table [[route]]"),
+            ("root = './dist'", "to = \"files:/srv/www\""),
+            ("log = 'access.log'", "did you mean `access-log`?"),
+            ("tls = 'internal'", "cert = \"acme\""),
+            ("zzzzzz = 1", "`zzzzzz`; docs/configuration.md lists the keys"),
+            ("[tls]\nzzzzzz = 1", "`zzzzzz`; the keys are `"),
         ] {
             let error = Config::parse(&format!("[[site]]\nhost = 'a'\n{line}")).unwrap_err();
             assert!(error.message().contains(expected), "{error}");

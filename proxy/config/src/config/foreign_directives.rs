@@ -53,6 +53,7 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
     (&["allowfrom", "allowlist", "ipallowlist", "sourcerange", "whitelist"], "allow"),
     (&["blacklist", "blocklist", "denyfrom", "denylist"], "deny"),
     (&["accesslog", "customlog"], "access"),
+    (&["log"], "access-log"),
     (&["email", "mail"], "contact"),
 ];
 
@@ -75,6 +76,12 @@ pub(super) fn advice(unknown: &str, known: &[&str]) -> Option<String> {
     }
     if ["route", "routes"].contains(&&*word) && known.contains(&"route-order") {
         return Some("each route is a table [[route]], whose key `site` names the host".to_owned());
+    }
+    if ["root", "documentroot", "fileserver"].contains(&&*word) && known.contains(&"try-files") {
+        return Some("to serve a directory, write to = \"files:/srv/www\"".to_owned());
+    }
+    if ["tls", "ssl"].contains(&&*word) && known.contains(&"cert") {
+        return Some("write cert = \"acme\", or name a certificate file in `cert`".to_owned());
     }
     if ["level", "loglevel"].contains(&&*word) && known.contains(&"access") {
         return Some("set the log level with the environment variable RUST_LOG".to_owned());

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use zeroize::Zeroizing;
 
-use super::{Config, ConfigError};
+use super::{Config, ConfigError, file_order};
 use crate::file_io;
 
 /// The text of a configuration or of a file that it includes.
@@ -26,7 +26,7 @@ impl Source {
 
     /// Parses the text, without applying defaults or checking constraints between keys.
     pub(super) fn parse(&self) -> Result<Config, ConfigError> {
-        toml::from_str(&self.text)
+        file_order::parse(&self.text)
             .map_err(|error| ConfigError::syntax(&self.text, &error).in_file(self.path.clone()))
     }
 

@@ -385,10 +385,10 @@ fn hosts_are_dns_names() {
 
 /// Returns the keys that serde accepts in `section`, or at the top level if it is empty.
 fn keys_of(prefix: &str, section: &str) -> BTreeSet<String> {
-    let error =
-        Config::parse(&format!("{section}\nno-such-key-at-all = 1\n")).unwrap_err().to_string();
-    let (_, known) = error.split_once("expected ").unwrap_or_else(|| panic!("{error}"));
-    known.split('`').skip(1).step_by(2).map(|key| format!("{prefix}{key}")).collect()
+    let text = format!("{section}\nno-such-key-at-all = 1\n");
+    let error = toml::from_str::<Config>(&text).unwrap_err();
+    let (_, known) = keycore_files::unknown_key(error.message()).unwrap();
+    known.into_iter().map(|key| format!("{prefix}{key}")).collect()
 }
 
 /// Returns the (section, key) pairs in the first column of the manual's tables.
