@@ -3,7 +3,7 @@
 mod report;
 
 use std::io::Write;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use http::header::{HOST, HeaderName, HeaderValue};
@@ -26,6 +26,9 @@ use crate::throttle::Zones;
 use crate::upstream::{ServerGroup, ServerGroups};
 use report::Report;
 
+/// The client without `--client`: an address for documentation (RFC 5737).
+const DEFAULT_CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+
 /// Options of `hsm-proxy explain`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -38,9 +41,9 @@ pub(crate) struct Options {
     /// A request header, as "Name: value". May be repeated.
     #[arg(long = "header", short = 'H', value_name = "HEADER", value_parser = header)]
     headers: Vec<(HeaderName, HeaderValue)>,
-    /// The address that the request comes from.
-    #[arg(long, value_name = "ADDRESS", default_value = "192.0.2.1")]
-    client: IpAddr,
+    /// The address that the request comes from [default: 192.0.2.1].
+    #[arg(long, value_name = "ADDRESS")]
+    client: Option<IpAddr>,
     /// The address of the listener, as in the configuration [default: the first one for the URL's
     /// scheme that has the URL's port, or else the first one].
     #[arg(long, value_name = "ADDRESS")]
@@ -82,7 +85,11 @@ pub(crate) fn run(options: Options) -> Result<(), Box<dyn std::error::Error>> {
     for (name, value) in options.headers {
         request.headers_mut().append(name, value);
     }
-    let text = explainer.explain_on(options.listen, request, options.client)?;
+    let client = options.client.unwrap_or(DEFAULT_CLIENT);
+    let mut text = explainer.explain_on(options.listen, request, client)?;
+    if options.client.is_none() {
+        text = report::line("client", format_args!("{client} (change it with --client)")) + &text;
+    }
     // There is nowhere to report a failed write.
     let _ = write!(std::io::stdout(), "{text}");
     Ok(())

@@ -139,6 +139,7 @@ fn a_production_file_is_served_locally_and_reloaded() {
     assert!(!report.contains("--as USER"), "{report}");
     let explanation = dev.command("explain https://shop.test/admin").success();
     assert_has(&explanation, "answer  401");
+    assert_has(&explanation, "client  192.0.2.1 (change it with --client)");
     assert_eq!(explanation.matches("proxy.toml:").count(), 2, "{explanation}");
     assert_has(&dev.command("renew --all").stderr, "does not use ACME");
     for line in ["check", "ready", "reload", "drill --kill 0 --yes", "renew --all"] {
