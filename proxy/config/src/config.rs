@@ -27,6 +27,7 @@ mod limits;
 mod log;
 mod media_types;
 mod network;
+mod omissions;
 mod passthrough;
 mod places;
 mod plain;
@@ -87,6 +88,7 @@ pub use limits::Limits;
 pub use log::{LogField, LogFormat, LogSettings, LogTarget};
 pub use media_types::MediaType;
 pub use network::{InvalidNetwork, Network, NetworkSet};
+use omissions::Omissions;
 pub use passthrough::{InvalidPassthroughTarget, PassthroughSettings, PassthroughTarget};
 pub use places::Places;
 pub use plain::Plain;
@@ -218,13 +220,14 @@ impl Config {
     }
 
     fn from_sources(main: Source, document: Option<&Arc<Document>>) -> Result<Self, ConfigError> {
-        Self::read_sources(main, document).map(|(config, _)| config.optimized())
+        Self::read_sources(main, document, Omissions::Reject).map(|(config, _)| config.optimized())
     }
 
     /// Parses and validates a configuration. Also returns its sources, with `main` first.
     fn read_sources(
         main: Source,
         document: Option<&Arc<Document>>,
+        omissions: Omissions<'_>,
     ) -> Result<(Self, Vec<Source>), ConfigError> {
         let mut config = Self { file: main.path.clone(), ..main.parse()? };
         config.is_cnsa2 = config.tls.is_cnsa2(&main.text);
@@ -264,6 +267,7 @@ impl Config {
         stream::append_to_sites(&mut config);
         config.sites.iter_mut().for_each(access::move_first_files);
         site::assign_names(&mut config.sites);
+        omissions.fill_in(&mut config);
         plain::remove_default_listener(&mut config, &sources[0].text);
         config.check().map_err(|violation| violation.into_error(&sources))?;
         stream::postgres::mark_servers(&mut config);

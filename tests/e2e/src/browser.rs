@@ -24,6 +24,11 @@ impl Browser {
         Self { program, directory: tempfile::tempdir().expect("a temporary directory") }
     }
 
+    /// Returns the browser's home directory.
+    pub fn home(&self) -> &Path {
+        self.directory.path()
+    }
+
     /// Adds a root certificate to the browser's trust store, with NSS's `certutil`.
     ///
     /// # Panics

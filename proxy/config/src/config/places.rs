@@ -4,6 +4,7 @@ use std::path::Path;
 
 use toml::de::DeTable;
 
+use super::omissions::Omissions;
 use super::source::Source;
 use super::{Config, ConfigError, RouteRule};
 
@@ -60,19 +61,24 @@ impl Config {
 
     /// Like [`Self::load_with_places`], but `adapt` changes the validated settings. It sees all
     /// routes in `route_rules`, and must keep the order of the tables.
+    ///
+    /// The file may omit `cert` and `acme.terms-agreed`, so `adapt` must replace all certificates
+    /// and `[acme]`. It gets a note about each kind of omission.
     #[doc(hidden)]
     pub fn load_adapted<E: From<ConfigError>>(
         path: &Path,
-        adapt: impl FnOnce(&mut Self) -> Result<(), E>,
+        adapt: impl FnOnce(&mut Self, Vec<String>) -> Result<(), E>,
     ) -> Result<(Self, Places), E> {
-        let (mut config, sources) = Self::read_sources(Source::read(path)?, None)?;
-        adapt(&mut config)?;
+        let mut notes = Vec::new();
+        let omissions = Omissions::Note(&mut notes);
+        let (mut config, sources) = Self::read_sources(Source::read(path)?, None, omissions)?;
+        adapt(&mut config, notes)?;
         let places = Places::new(&config, &sources);
         Ok((config.optimized(), places))
     }
 
     fn with_places(main: Source) -> Result<(Self, Places), ConfigError> {
-        let (config, sources) = Self::read_sources(main, None)?;
+        let (config, sources) = Self::read_sources(main, None, Omissions::Reject)?;
         let places = Places::new(&config, &sources);
         Ok((config.optimized(), places))
     }

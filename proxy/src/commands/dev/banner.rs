@@ -6,10 +6,10 @@ use std::path::Path;
 
 use keycore_files::{shell_path, shell_quote};
 
-use super::DevOptions;
 use super::engines::{Engines, find_program};
 use super::provision::{Provisioned, WEB_USER};
 use super::state::StateDir;
+use super::{DevOptions, browser};
 use crate::commands::admin_client::reachable;
 use crate::config::{Config, ListenerKind, SiteSettings};
 
@@ -96,7 +96,7 @@ impl Banner<'_> {
         writeln!(text, "ready on {}; Ctrl-C stops everything", self.address)
     }
 
-    /// Writes the sites, the replaced settings, and a command that requests the first site.
+    /// Writes the sites, the replaced settings, and commands that request the first site.
     fn write_sites(&self, text: &mut String) -> std::fmt::Result {
         let sites = self.config.sites.iter().filter(|site| site.stream.is_none());
         let urls: Vec<_> = sites.filter_map(|site| SiteUrl::new(self.config, site)).collect();
@@ -105,9 +105,12 @@ impl Banner<'_> {
             (None, Some(to)) => format!("   →  {to}"),
             (None, None) => "   →  a page that shows who signed your handshake".to_owned(),
         };
-        for SiteUrl { url, connect_to } in urls.iter().take(MAX_LISTED_SITES) {
-            let at = connect_to.map(|it| format!(" at {}", it.ip())).unwrap_or_default();
-            writeln!(text, "  {url}{at}{to}")?;
+        for SiteUrl { url, host, connect_to } in urls.iter().take(MAX_LISTED_SITES) {
+            match connect_to {
+                // A terminal would make the URL a link, which leads to the production host.
+                Some(address) => writeln!(text, "  {host} at {address}{to}")?,
+                None => writeln!(text, "  {url}{to}")?,
+            }
         }
         if urls.len() > MAX_LISTED_SITES {
             writeln!(text, "  and {} more", urls.len() - MAX_LISTED_SITES)?;
@@ -117,18 +120,23 @@ impl Banner<'_> {
             self.replaced.iter().try_for_each(|line| writeln!(text, "  {line}"))?;
         }
         writeln!(text)?;
-        let Some(SiteUrl { url, connect_to }) = urls.first() else { return Ok(()) };
+        let Some(SiteUrl { url, connect_to, .. }) = urls.first() else { return Ok(()) };
         write!(text, "  try it      curl --cacert {}", display(&self.state.ca()))?;
         if let Some(address) = connect_to {
             write!(text, " --noproxy '*' --connect-to {}", shell_quote(format!("::{address}")))?;
         }
-        writeln!(text, " {}", shell_quote(url))
+        writeln!(text, " {}", shell_quote(url))?;
+        if self.options.config.is_some() {
+            writeln!(text, "  browser     {}", browser::command(&self.config.proxy, url))?;
+        }
+        Ok(())
     }
 }
 
 /// A URL of a site.
 struct SiteUrl {
     url: String,
+    host: String,
     /// The listener, if the URL's host does not resolve to it.
     connect_to: Option<SocketAddr>,
 }
@@ -148,7 +156,7 @@ impl SiteUrl {
         let address = reachable(address);
         let resolves = host == "localhost" && address.ip() == Ipv4Addr::LOCALHOST;
         let url = format!("{scheme}://{host}:{}/", address.port());
-        Some(Self { url, connect_to: (!resolves).then_some(address) })
+        Some(Self { url, host, connect_to: (!resolves).then_some(address) })
     }
 }
 

@@ -142,12 +142,13 @@ impl Instance {
         let mut replaced = Vec::new();
         let mut certificates = LocalCertificates::new(&self.state)?;
         let (mut config, places) = match &self.record.config {
-            Some(file) => Config::load_adapted(Path::new(file), |config| {
+            Some(file) => Config::load_adapted(Path::new(file), |config, omissions| {
                 config.replaced_private_files = private_files(config);
                 replaced = self.record.listeners.replace(config)?;
                 replaced.extend(overrides::certificates(config, &mut certificates)?);
                 replaced.extend(overrides::services(config));
                 replaced.extend(overrides::files(config, &self.state));
+                replaced.extend(omissions);
                 Ok::<_, DevError>(())
             })?,
             None => (self.localhost_only()?, Places::default()),

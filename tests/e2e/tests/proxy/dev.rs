@@ -9,11 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use hsm_e2e::page::{Step, steps};
 use hsm_e2e::{Browser, CommandOutput, Program, Upstream, address, binary, run, tool, wait};
 use rustix::process::Signal;
 
 use crate::recipes::toml_by_heading;
-use crate::testbed::USERS;
+use crate::testbed::{USERS, read_page};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -82,6 +83,16 @@ impl Dev {
     fn try_it(&self) -> String {
         run(Command::new("sh").arg("-c").arg(self.printed("try it")).current_dir(&self.project))
             .success()
+    }
+
+    /// Returns the resolver rules of the browser command that the banner suggests.
+    fn resolver_rules(&self) -> String {
+        let command = self.printed("  browser ");
+        let script =
+            format!("mktemp() {{ :; }}; chromium() {{ printf '%s\\n' \"$@\"; }}; {command}");
+        let arguments = run(Command::new("sh").args(["-c", &script])).success();
+        let rules = arguments.lines().find(|it| it.starts_with("--host-resolver-rules="));
+        rules.unwrap().to_owned()
     }
 }
 
@@ -163,6 +174,31 @@ fn a_production_file_is_served_locally_and_reloaded() {
     let mut files: Vec<_> = project.read_dir().unwrap().map(|it| it.unwrap().file_name()).collect();
     files.sort();
     assert_eq!(files, [".hsm-dev", "proxy.toml", "users"]);
+}
+
+#[test]
+fn only_production_needs_a_certificate_and_the_terms() {
+    let project = tempfile::tempdir().unwrap();
+    let project = project.path();
+    let site =
+        |host: &str| format!("[[site]]\nhost = '{host}'\nto = 'respond:200'\nbody = '{host}'\n");
+    let without_cert = site("a.test");
+    let without_terms = site("b.test") + "cert = 'acme'\n";
+    for (text, error) in [(&without_cert, "missing key `cert`"), (&without_terms, "terms-agreed")] {
+        fs::write(project.join("proxy.toml"), text).unwrap();
+        let output = run(&mut proxy(project, "check --syntax-only --config proxy.toml"));
+        assert_ne!(output.code, Some(0));
+        assert_has(&(output.stdout + &output.stderr), error);
+    }
+
+    fs::write(project.join("proxy.toml"), &without_cert).unwrap();
+    let dev = Dev::start(project, WITH_CONFIG);
+    assert_eq!(dev.try_it(), "a.test");
+    assert_has(&dev.output(), "production needs `cert`");
+    fs::write(project.join("proxy.toml"), without_cert + &without_terms).unwrap();
+    dev.command("reload").success();
+    assert_has(&dev.curl("https://b.test/"), "b.test");
+    assert_has(&dev.output(), "production needs `terms-agreed = true`");
 }
 
 #[test]
@@ -281,7 +317,7 @@ fn chromium_is_served_two_hosts_and_a_protected_route() {
     let dev = Dev::start(project.path(), WITH_CONFIG);
     let browser = Browser::find();
     browser.trust(&project.path().join(".hsm-dev/ca.pem"));
-    let rules = format!("--host-resolver-rules=MAP * {}", dev.printed("ready on "));
+    let rules = dev.resolver_rules();
     let load = |url| browser.load("800,600", url, &["--dump-dom", &rules]).stdout;
     assert_has(&load("https://shop.test/"), "the shop");
     assert_has(&load("https://eu.api.test/"), "the API");
@@ -290,6 +326,42 @@ fn chromium_is_served_two_hosts_and_a_protected_route() {
     wait::eventually("it was asked for the password", || {
         fs::read_to_string(&log).unwrap().contains("\"status\":401")
     });
+}
+
+#[test]
+#[ignore = "needs chromium, nss"]
+fn chromium_follows_redirects_within_dev_while_it_trusts_the_ca() {
+    let project = tempfile::tempdir().unwrap();
+    let application = Upstream::with_page("the local application");
+    let example = toml_by_heading("examples.md")["Redirect www to the bare domain"]
+        .replace("http://127.0.0.1:3000", &application.url());
+    fs::write(project.path().join("proxy.toml"), example).unwrap();
+    let dev = Dev::start(project.path(), WITH_CONFIG);
+    let rules = dev.resolver_rules();
+    assert!(rules.ends_with("MAP * 127.0.0.1"), "the browser could leave loopback: {rules}");
+
+    tool::require("certutil");
+    let browser = Browser::find();
+    let follow = |heading| {
+        let mut script = String::new();
+        for step in steps(&[&read_page("dev.md")], heading) {
+            let Step::Command(line) = step else { panic!("{step:?}") };
+            script += &format!("{line}\n");
+        }
+        let mut shell = Command::new("sh");
+        run(shell.args(["-ec", &script]).env("HOME", browser.home()).current_dir(&project))
+            .success();
+    };
+    let load = |url| {
+        let output = browser.load("800,600", url, &["--dump-dom", &rules]);
+        output.stdout + &output.stderr
+    };
+    assert_has(&load("https://example.org/"), "ERR_CERT_AUTHORITY_INVALID");
+    follow("### Add the CA to Chromium");
+    // This is redirected to HTTPS, and then to the bare domain on port 443.
+    assert_has(&load("http://www.example.org/"), "the local application");
+    follow("### Remove the CA from Chromium");
+    assert_has(&load("https://example.org/"), "ERR_CERT_AUTHORITY_INVALID");
 }
 
 #[test]
