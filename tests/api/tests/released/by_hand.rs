@@ -252,6 +252,7 @@ async fn consumer<T: Operation, D: serde::Deserializer<'static>>(operation: &T) 
     let _ = keycore_client::TlsFiles::default().or_from_variables(|_| None).or_from_env(|_| None);
 
     let _: Result<Reply, _> = keycore_wire::decode_reply::<T>(&[]).map(Into::into);
+    let _: Option<usize> = keycore_wire::request_len(any::<&T>());
     let _: Result<(), ()> = keycore_wire::frame::append(any(), 1, |_| Ok(()));
     let _: About<'_> = any::<About<'_>>().saying("text").once_done(Some(&Done), |_| "text");
     let _ = any::<About<'_>>().with_details("text").with_reply_details(Some(&Done), |_| "text");
