@@ -29,13 +29,19 @@ fn the_commands_of_the_quick_start_work() {
     let mut command = Command::new("unshare");
     command.args(["--net", "--pid", "--kill-child", "--mount-proc", "sh"]);
     command.arg(source_path("dev/quick_start.sh")).arg(source_path("../../../../docs/ci"));
-    command.args(["hsm-proxy", "hsm-engine", "hsm-loadtest"].map(binary));
+    command.args(["hsm", "hsm-proxy", "hsm-engine", "hsm-loadtest"].map(binary));
     let output = run(command.current_dir(&directory)).success();
     println!("{output}");
-    for expected in
-        ["handshake signed by", "<title>Directory listing", "Staff only", "Requests/sec"]
-    {
+    for expected in [
+        "handshake signed by",
+        "<title>hsm-proxy",
+        "{\"status\": \"ok\"}",
+        "Staff only",
+        "Requests/sec",
+    ] {
         assert_has(&output, expected);
     }
+    let is_signature = |line: &str| line.contains("TlsSign") && line.contains("done");
+    assert!(output.lines().any(is_signature), "no audit record");
     assert_eq!(output.matches("passed: no client noticed").count(), 2);
 }

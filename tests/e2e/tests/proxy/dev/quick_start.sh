@@ -37,9 +37,16 @@ follow() {
         dev=$!
         await hsm-proxy ready
         ;;
-    'python3 -m http.server'*)
+    'python3 docs/ci/api.py')
         "$@" 2>/dev/null &
         await curl http://127.0.0.1:3000/
+        # The page's commands must work for an application that has no page at /.
+        [ "$(curl -so /dev/null -w '%{http_code}' http://127.0.0.1:3000/)" = 404 ]
+        ;;
+    'hsm audit tail'*)
+        # The record may reach the file after the response.
+        await sh -c "$* | grep done"
+        "$@"
         ;;
     *) "$@" ;;
     esac

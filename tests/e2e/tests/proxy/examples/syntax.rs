@@ -66,7 +66,8 @@ impl Example {
         examples
     }
 
-    /// Returns `None` for the answers of `hsm setup`.
+    /// Returns `None` for the answers of `hsm setup`, and for the quick start's file. Only `dev`
+    /// accepts that, and the test of the quick start runs it.
     fn reader(&self) -> Option<Reader> {
         let directory = self.text.strip_prefix("# /etc/").and_then(|path| path.split_once('/'));
         Some(match (directory.map(|(directory, _)| directory), self.page.as_str()) {
@@ -76,6 +77,7 @@ impl Example {
             (Some("hsm-kms"), _) | (None, "kms-transit.md") => Reader::Kms,
             (Some("hsm"), _) => Reader::Pkcs11,
             (_, "setup.md" | "first-site.md") if !self.text.contains("[[site]]") => return None,
+            (_, "quick-start.md") => return None,
             _ if self.text.contains("\nweb-server = ") => return None,
             _ => Reader::Proxy,
         })
