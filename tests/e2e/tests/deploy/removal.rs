@@ -38,7 +38,7 @@ pub(crate) fn remove_everything(machine: &Machine, secrets: &[&str]) {
     }
     let copies = "/var/lib/hsm-engine.old /var/lib/hsm-engine-backups /etc/hsm-engine.bak";
     machine.run(&format!("mkdir {copies}")).success();
-    for step in page::steps(&[PAGE], "## Removing") {
+    for step in page::steps(&[PAGE], "## Uninstalling") {
         let Step::Command(line) = step else { panic!("unexpected {step:?}") };
         // These commands need bash's brace expansion.
         write(machine, "/etc/step", &line);
