@@ -64,7 +64,7 @@ pub(crate) fn run(options: &DevOptions) -> Result<(), DevError> {
         if file.metadata().is_ok_and(|it| !it.is_file()) {
             return Err(DevError::NotAFile(file.clone()));
         }
-        Config::load_adapted(file, |_, _| Ok::<_, DevError>(()))?;
+        Config::load_for_dev(file, |_, _| Ok::<_, DevError>(()))?;
     }
     let state = StateDir::open(&options.state_dir)?;
     if options.config.is_some() {

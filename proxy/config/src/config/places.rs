@@ -61,11 +61,22 @@ impl Config {
 
     /// Like [`Self::load_with_places`], but `adapt` changes the validated settings. It sees all
     /// routes in `route_rules`, and must keep the order of the tables.
-    ///
-    /// The file may omit `cert` and `acme.terms-agreed`, so `adapt` must replace all certificates
-    /// and `[acme]`. It gets a note about each kind of omission.
     #[doc(hidden)]
     pub fn load_adapted<E: From<ConfigError>>(
+        path: &Path,
+        adapt: impl FnOnce(&mut Self) -> Result<(), E>,
+    ) -> Result<(Self, Places), E> {
+        let (mut config, sources) =
+            Self::read_sources(Source::read(path)?, None, Omissions::Reject)?;
+        adapt(&mut config)?;
+        let places = Places::new(&config, &sources);
+        Ok((config.optimized(), places))
+    }
+
+    /// Like [`Self::load_adapted`], but the file may omit `cert` and `acme.terms-agreed`. So
+    /// `adapt` must replace all certificates and `[acme]`. It gets a note about each omission.
+    #[doc(hidden)]
+    pub fn load_for_dev<E: From<ConfigError>>(
         path: &Path,
         adapt: impl FnOnce(&mut Self, Vec<String>) -> Result<(), E>,
     ) -> Result<(Self, Places), E> {

@@ -142,7 +142,7 @@ impl Instance {
         let mut replaced = Vec::new();
         let mut certificates = LocalCertificates::new(&self.state)?;
         let (mut config, places) = match &self.record.config {
-            Some(file) => Config::load_adapted(Path::new(file), |config, omissions| {
+            Some(file) => Config::load_for_dev(Path::new(file), |config, omissions| {
                 config.replaced_private_files = private_files(config);
                 replaced = self.record.listeners.replace(config)?;
                 replaced.extend(overrides::certificates(config, &mut certificates)?);
