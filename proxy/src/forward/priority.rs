@@ -6,17 +6,12 @@
 mod body;
 mod order;
 
-use http::header::CONTENT_DISPOSITION;
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderName};
 
-use crate::http::headers::content_length;
 pub(super) use body::ScheduledBody;
 pub(super) use order::{SendOrder, quantum};
 
 static PRIORITY: HeaderName = HeaderName::from_static("priority");
-
-/// A longer response to a navigation counts as a download.
-const MAX_PAGE_LEN: u64 = 1 << 20;
 
 /// The priority of a response. A smaller one is sent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,7 +23,6 @@ pub(super) struct Priority {
 
 impl Priority {
     const DEFAULT: Self = Self { urgency: 3, is_incremental: false };
-    const NAVIGATION: Self = Self { urgency: 0, is_incremental: true };
 
     /// Returns the priority of a request, if it has one. The first one enables `order`.
     pub(super) fn from_request(headers: &HeaderMap, order: &SendOrder) -> Option<Self> {
@@ -41,15 +35,7 @@ impl Priority {
     }
 
     /// Returns the priority of the response, whose own header takes precedence (section 8).
-    fn with_response(mut self, headers: &HeaderMap) -> Self {
-        let is_attachment = |value: &HeaderValue| !value.as_bytes().starts_with(b"inline");
-        // A browser can't know that a link leads to a download, which must not block the site.
-        if self == Self::NAVIGATION
-            && (headers.get(CONTENT_DISPOSITION).is_some_and(is_attachment)
-                || content_length(headers) > Some(MAX_PAGE_LEN))
-        {
-            self.urgency = Self::DEFAULT.urgency;
-        }
+    fn with_response(self, headers: &HeaderMap) -> Self {
         self.merge(headers).unwrap_or(self)
     }
 
@@ -95,15 +81,10 @@ mod tests {
     }
 
     #[test]
-    fn a_download_is_not_urgent_and_an_upstream_may_set_the_priority() {
-        for (name, value, urgency) in [
-            ("content-length", "100000", 0),
-            ("content-length", "2000000", 3),
-            ("content-disposition", "inline", 0),
-            ("content-disposition", "attachment; filename=a.zip", 3),
-            ("priority", "u=6", 6),
-        ] {
-            let priority = Priority::NAVIGATION.with_response(&headers(name, value));
+    fn an_upstream_may_set_the_priority() {
+        let requested = Priority { urgency: 0, is_incremental: true };
+        for (name, value, urgency) in [("content-length", "2000000", 0), ("priority", "u=6", 6)] {
+            let priority = requested.with_response(&headers(name, value));
             assert_eq!(priority, Priority { urgency, is_incremental: true }, "{value}");
         }
     }

@@ -118,6 +118,15 @@ fn an_urgent_response_overtakes_downloads() {
 }
 
 #[test]
+fn a_long_urgent_response_does_not_hold_up_an_image() {
+    // Chromium's `fetch()`, and Firefox's video.
+    for priority in ["u=1, i", "u=4"] {
+        let image = Resource::new(Source::File, "u=5, i", 200 * KIB);
+        assert_delay(image, &[Resource::new(Source::File, priority, MAX_LEN)], MAX_LEN / 4);
+    }
+}
+
+#[test]
 fn events_keep_flowing_beside_an_urgent_download() {
     let urgent = Resource::new(Source::File, "u=0", MAX_LEN);
     for event_len in [100, 20 * KIB] {

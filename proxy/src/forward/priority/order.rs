@@ -1,8 +1,11 @@
 //! Decides which response of a connection sends next. It does no I/O.
 //!
 //! The responses that have data take turns, and each gives its turn to the most urgent one. So a
-//! response that keeps its turns has the same share as without priorities.
+//! response that keeps its turns has the same share as without priorities. Both the turns that a
+//! response receives and those that it gives are limited in bytes, so none starves another.
 
+#[cfg(test)]
+mod simulation;
 #[cfg(test)]
 mod tests;
 
@@ -21,6 +24,18 @@ use crate::pace::{LARGE_CHUNK, MIN_CHUNK};
 /// turns from others, and keeps at least every second of its own. Upstreams abandon a response
 /// that is not read: Tomcat after 20 s, and nginx after 60 s.
 const PRIORITY_PERIOD: Duration = Duration::from_secs(10);
+
+/// A response receives the turns of others only for this many of its first bytes, because a client
+/// chooses a priority before it knows the length. This covers most scripts and stylesheets.
+const MAX_LEAD: usize = 512 * 1024;
+
+/// The same for an incremental response. Its start is already useful, and it is often a download.
+const MAX_INCREMENTAL_LEAD: usize = 256 * 1024;
+
+/// Once a response has given away turns of this total length, it keeps at least every second one.
+/// Otherwise a series of short, urgent responses, such as video segments, would starve it. One
+/// response with the whole [`MAX_LEAD`] needs no more, because half of its turns are its own.
+const MAX_YIELDED: usize = MAX_LEAD / 2;
 
 /// The shortest turn, in bytes.
 const MIN_QUANTUM: usize = 8 * 1024;
@@ -61,6 +76,10 @@ struct Entry {
     id: u64,
     class: Class,
     expiry: Instant,
+    /// Whether it may still receive the turns of others.
+    may_lead: bool,
+    /// The total length of the turns that it has given to others.
+    yielded: usize,
     /// The number of its last turn.
     last_turn: u64,
     has_yielded: bool,
@@ -122,23 +141,57 @@ impl State {
             && self.queue.iter().any(|it| !matches!(it.class, Class::Ordered(_)));
         let slices = if is_shared { self.credit.div_ceil(MIN_CHUNK).max(1) } else { 1 };
         self.reserve = self.credit - self.credit / slices;
+        let index = self.recipient(now)?;
+        let id = self.wake(index);
         let mut owner = self.queue.pop_front()?;
-        let may_yield =
-            matches!(owner.class, Class::Ordered(_)) && (now < owner.expiry || !owner.has_yielded);
-        let urgent = self
-            .queue
-            .iter_mut()
-            .filter(|it| may_yield && now < it.expiry)
-            .filter(|it| it.rank().is_some() && it.rank() < owner.rank())
-            .min_by_key(|it| (it.rank(), it.last_turn));
-        owner.has_yielded = urgent.is_some();
-        let chosen = urgent.unwrap_or(&mut owner);
-        self.turns += 1;
-        chosen.last_turn = self.turns;
-        chosen.waker.wake_by_ref();
-        let id = chosen.id;
+        owner.has_yielded = id != owner.id;
+        if owner.has_yielded {
+            owner.yielded = owner.yielded.saturating_add(self.credit - self.reserve);
+        }
         self.queue.push_back(owner);
         Some(id)
+    }
+
+    /// Like [`Self::choose`], for the rest of a turn. The next owner keeps its place, because it
+    /// would get only such rests if it followed short responses.
+    fn pass_on(&mut self, now: Instant) -> Option<u64> {
+        let Some(index) = self.recipient(now) else {
+            self.reserve = 0;
+            return None;
+        };
+        Some(self.wake(index))
+    }
+
+    /// Returns the index of the stream that gets the turn of the first one.
+    fn recipient(&self, now: Instant) -> Option<usize> {
+        let owner = self.queue.front()?;
+        let yields_all = now < owner.expiry && owner.yielded < MAX_YIELDED;
+        let may_yield =
+            matches!(owner.class, Class::Ordered(_)) && (yields_all || !owner.has_yielded);
+        if !may_yield {
+            return Some(0);
+        }
+        let urgent = self
+            .queue
+            .iter()
+            .enumerate()
+            .filter(|(_, it)| it.may_lead && now < it.expiry)
+            .filter(|(_, it)| it.rank().is_some() && it.rank() < owner.rank())
+            .min_by_key(|(_, it)| (it.rank(), it.last_turn));
+        Some(urgent.map_or(0, |(index, _)| index))
+    }
+
+    /// Wakes the stream at `index` for its turn, and returns its id.
+    fn wake(&mut self, index: usize) -> u64 {
+        self.turns += 1;
+        let chosen = &mut self.queue[index];
+        chosen.last_turn = self.turns;
+        chosen.waker.wake_by_ref();
+        chosen.id
+    }
+
+    fn entry(&mut self, id: u64) -> Option<&mut Entry> {
+        self.queue.iter_mut().find(|entry| entry.id == id)
     }
 }
 
@@ -158,12 +211,23 @@ pub(in crate::forward) struct Sender {
     id: u64,
     class: Class,
     expiry: Option<Instant>,
+    /// The bytes that are left of its [lead](MAX_LEAD).
+    lead: usize,
+    /// Keeps [`Entry::yielded`] while it is not queued.
+    yielded: usize,
     is_queued: bool,
 }
 
 impl Sender {
     pub(super) fn new(order: SendOrder, id: u64, class: Class) -> Self {
-        Self { order, id, class, expiry: None, is_queued: false }
+        let lead = match class {
+            Class::Unordered => 0,
+            Class::TimeCritical(it) | Class::Ordered(it) if it.is_incremental => {
+                MAX_INCREMENTAL_LEAD
+            }
+            Class::TimeCritical(_) | Class::Ordered(_) => MAX_LEAD,
+        };
+        Self { order, id, class, expiry: None, lead, yielded: 0, is_queued: false }
     }
 
     /// Returns the priority in quinn of its latest data, which orders retransmissions.
@@ -184,10 +248,16 @@ impl Sender {
     }
 
     /// Uses up to `len` bytes of its credit, and returns their number.
-    pub(super) fn take(&self, len: usize) -> usize {
+    pub(super) fn take(&mut self, len: usize) -> usize {
         let len = len.min(self.credit());
         let mut state = self.order.0.borrow_mut();
         state.credit -= len;
+        if (1..=len).contains(&self.lead)
+            && let Some(entry) = state.entry(self.id)
+        {
+            entry.may_lead = false;
+        }
+        self.lead = self.lead.saturating_sub(len);
         if len > 0 && state.credit == 0 {
             state.current = None;
             state.connection.iter().for_each(Waker::wake_by_ref);
@@ -217,6 +287,8 @@ impl Sender {
             id: self.id,
             class: self.class,
             expiry: *self.expiry.get_or_insert_with(|| Instant::now() + PRIORITY_PERIOD),
+            may_lead: self.lead > 0,
+            yielded: self.yielded,
             last_turn: 0,
             has_yielded: false,
             waker: cx.waker().clone(),
@@ -233,12 +305,15 @@ impl Sender {
             return;
         }
         let mut state = self.order.0.borrow_mut();
+        if let Some(entry) = state.entry(self.id) {
+            self.yielded = entry.yielded;
+        }
         state.queue.retain(|entry| entry.id != self.id);
         if state.queue.is_empty() {
             state.queue.shrink_to_fit();
         }
         if state.current == Some(self.id) {
-            state.current = state.choose(Instant::now());
+            state.current = state.pass_on(Instant::now());
         }
     }
 }

@@ -17,12 +17,14 @@ fn connection(classes: &[Class]) -> (SendOrder, Vec<Sender>) {
 }
 
 /// Returns how many of 60 turns each sender gets.
-fn shares(order: &SendOrder, senders: &[Sender]) -> Vec<usize> {
+fn shares(order: &SendOrder, senders: &mut [Sender]) -> Vec<usize> {
     let mut shares = vec![0; senders.len()];
     for _ in 0..60 {
         assert!(order.needs_turn(&Context::from_waker(Waker::noop())));
         order.start_turn(1);
-        shares.iter_mut().zip(senders).for_each(|(share, sender)| *share += sender.take(9));
+        for (share, sender) in shares.iter_mut().zip(&mut *senders) {
+            *share += sender.take(9);
+        }
     }
     shares
 }
@@ -38,8 +40,8 @@ async fn turns_go_to_the_most_urgent_response() {
         ([events, ordered(7, true), ordered(0, false)], [20, 0, 40]),
         ([events, ordered(7, true), Class::Unordered], [40, 0, 20]),
     ] {
-        let (order, senders) = connection(&classes);
-        assert_eq!(shares(&order, &senders), expected, "{classes:?}");
+        let (order, mut senders) = connection(&classes);
+        assert_eq!(shares(&order, &mut senders), expected, "{classes:?}");
     }
 }
 
@@ -47,9 +49,35 @@ async fn turns_go_to_the_most_urgent_response() {
 async fn long_transfers_share_equally_and_give_half_to_a_new_urgent_one() {
     let (order, mut senders) = connection(&[ordered(1, false), ordered(7, false)]);
     tokio::time::advance(PRIORITY_PERIOD).await;
-    assert_eq!(shares(&order, &senders), [30, 30]);
+    assert_eq!(shares(&order, &mut senders), [30, 30]);
     senders.push(queued(&order, 2, ordered(0, false)));
-    assert_eq!(shares(&order, &senders), [10, 10, 40]);
+    assert_eq!(shares(&order, &mut senders), [10, 10, 40]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_shares_equally_after_its_lead_even_if_it_pauses() {
+    for (is_incremental, lead) in [(false, MAX_LEAD), (true, MAX_INCREMENTAL_LEAD)] {
+        let (order, mut senders) = connection(&[ordered(0, is_incremental)]);
+        order.start_turn(lead - 60);
+        assert_eq!(senders[0].take(lead), lead - 60);
+        senders.push(queued(&order, 1, ordered(7, true)));
+        assert_eq!(shares(&order, &mut senders), [60, 0]);
+        assert_eq!(shares(&order, &mut senders), [30, 30]);
+        senders[0].leave();
+        senders[0].wait(&Context::from_waker(Waker::noop()));
+        assert_eq!(shares(&order, &mut senders), [30, 30]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_that_has_yielded_enough_keeps_half_of_its_turns() {
+    let (order, mut senders) = connection(&[ordered(7, true), ordered(0, false)]);
+    order.start_turn(MAX_YIELDED);
+    assert_eq!(senders[1].take(MAX_YIELDED), MAX_YIELDED);
+    assert_eq!(shares(&order, &mut senders), [15, 45]);
+    senders[0].leave();
+    senders[0].wait(&Context::from_waker(Waker::noop()));
+    assert_eq!(shares(&order, &mut senders), [15, 45]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -75,17 +103,17 @@ fn messages_are_limited_in_each_turn() {
 
 #[test]
 fn in_quinn_old_data_goes_before_urgent_data() {
-    let (order, senders) = connection(&[ordered(0, false), ordered(7, true)]);
+    let (order, mut senders) = connection(&[ordered(0, false), ordered(7, true)]);
     let old = senders[1].quic_priority();
     assert!(senders[0].quic_priority() > old);
-    shares(&order, &senders);
+    shares(&order, &mut senders);
     assert!(senders[0].quic_priority() < old);
 }
 
 #[test]
 fn a_response_without_a_priority_waits_for_one_frame_of_each_other() {
-    let (order, senders) = connection(&[ordered(5, true), ordered(5, true), Class::Unordered]);
+    let (order, mut senders) = connection(&[ordered(5, true), ordered(5, true), Class::Unordered]);
     order.start_turn(60_000);
-    let sent = senders.iter().cycle().take(5).map(|it| it.take(LARGE_CHUNK));
+    let sent = (0..5).map(|index| senders[index % 3].take(LARGE_CHUNK));
     assert_eq!(sent.collect::<Vec<_>>(), [15_000, 15_000, 15_000, 15_000, 0]);
 }
