@@ -207,6 +207,11 @@ impl Client {
         client
     }
 
+    /// Whether the connection's peer is a trusted load balancer in the current settings.
+    fn is_load_balancer(self: &Rc<Self>) -> bool {
+        Rc::clone(self).current().forwarded_client.is_some()
+    }
+
     /// Returns a client on whose behalf this load balancer sends requests.
     fn forwarded(&self, connection: Rc<ClientConnection>, is_limited: bool) -> Rc<Self> {
         Rc::new(Self {

@@ -6,8 +6,11 @@
 mod body;
 mod order;
 
+use http::header::{FORWARDED, VIA};
 use http::{HeaderMap, HeaderName};
 
+use crate::http::headers::X_FORWARDED_FOR;
+use crate::http::headers::loops::CDN_LOOP;
 pub(super) use body::ScheduledBody;
 pub(super) use order::{SendOrder, quantum};
 
@@ -25,13 +28,25 @@ impl Priority {
     const DEFAULT: Self = Self { urgency: 3, is_incremental: false };
 
     /// Returns the priority of a request, if it has one. The first one enables `order`.
-    pub(super) fn from_request(headers: &HeaderMap, order: &SendOrder) -> Option<Self> {
-        if let Some(priority) = Self::DEFAULT.merge(headers) {
-            order.enable();
-            return Some(priority);
+    ///
+    /// An intermediary puts many visitors on one connection, and one visitor must not delay the
+    /// others. So its requests have no priority (section 13.1).
+    pub(super) fn from_request(
+        headers: &HeaderMap,
+        order: &SendOrder,
+        is_from_load_balancer: impl FnOnce() -> bool,
+    ) -> Option<Self> {
+        let priority = match Self::DEFAULT.merge(headers) {
+            Some(priority) => priority,
+            // Browsers omit the header if it has the default value, as for deferred scripts.
+            None if order.is_enabled() && headers.contains_key("sec-fetch-dest") => Self::DEFAULT,
+            None => return None,
+        };
+        if headers.keys().any(shows_intermediary) || is_from_load_balancer() {
+            return None;
         }
-        // Browsers omit the header if it has the default value, as for deferred scripts.
-        (order.is_enabled() && headers.contains_key("sec-fetch-dest")).then_some(Self::DEFAULT)
+        order.enable();
+        Some(priority)
     }
 
     /// Returns the priority of the response, whose own header takes precedence (section 8).
@@ -55,6 +70,12 @@ impl Priority {
         }
         merged
     }
+}
+
+/// Whether intermediaries add this header. It needs no trust, because a client that forges it only
+/// turns off its own priorities.
+fn shows_intermediary(name: &HeaderName) -> bool {
+    name == FORWARDED || name == VIA || name == X_FORWARDED_FOR || name == CDN_LOOP
 }
 
 #[cfg(test)]
@@ -92,10 +113,22 @@ mod tests {
     #[test]
     fn only_a_browser_that_uses_the_header_implies_the_default() {
         let order = SendOrder::default();
-        let request = |name, value| Priority::from_request(&headers(name, value), &order);
+        let request = |name, value| Priority::from_request(&headers(name, value), &order, || false);
         assert_eq!(request("sec-fetch-dest", "script"), None);
         assert!(request("priority", "u=0").is_some());
         assert_eq!(request("sec-fetch-dest", "script"), Some(Priority::DEFAULT));
         assert_eq!(request("content-type", "application/grpc"), None);
+    }
+
+    #[test]
+    fn a_request_through_an_intermediary_has_no_priority() {
+        let order = SendOrder::default();
+        for name in ["forwarded", "via", "x-forwarded-for", "cdn-loop"] {
+            let mut request = headers("priority", "u=0");
+            request.extend(headers(name, "a"));
+            assert_eq!(Priority::from_request(&request, &order, || false), None, "{name}");
+        }
+        assert_eq!(Priority::from_request(&headers("priority", "u=0"), &order, || true), None);
+        assert!(!order.is_enabled());
     }
 }

@@ -54,7 +54,7 @@ async fn serve(
     let mut stall = StallTimer::new(client.forwarder.stream_stall);
     let is_head = head.method == Method::HEAD;
     headers::trim_values(&mut head.headers);
-    let priority = Priority::from_request(&head.headers, &order);
+    let priority = Priority::from_request(&head.headers, &order, || client.is_load_balancer());
     let (body, mut send_continue) = match data.filter(|data| !data.is_end_stream()) {
         Some(data) => {
             let body = Upload { data, _in_flight: InFlight::begin(&client.activity, true) };

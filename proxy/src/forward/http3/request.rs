@@ -178,7 +178,8 @@ async fn answer(
         return Err(error.into());
     }
     let is_head = request.method() == Method::HEAD;
-    let priority = Priority::from_request(request.headers(), &shared.order);
+    let priority =
+        Priority::from_request(request.headers(), &shared.order, || client.is_load_balancer());
     let mut answer = pin!(exchange::exchange(client, exchange::split(request)));
     loop {
         let interim = poll_fn(|cx| {
