@@ -21,7 +21,7 @@ use std::time::Duration;
 use quinn_proto::ConnectionError;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::drive::{ConnectionTimeouts, Controls, drive};
 use super::priority::{SendOrder, quantum};
@@ -31,6 +31,7 @@ use crate::metrics::Cut;
 use crate::peers::abuse::Abuse;
 use crate::peers::connection::Protocol;
 use crate::quic::{self, StreamError};
+use crate::shutdown::Shutdown;
 use error::Code;
 pub(super) use error::Error;
 use flood::{FieldSectionBudget, StreamGuard};
@@ -53,6 +54,9 @@ const MAX_GOAWAY_DELAY: Duration = Duration::from_secs(2);
 /// is closed earlier, Chromium discards the response and repeats its request, even a POST.
 const READING_TIME: Duration = Duration::from_secs(5);
 
+/// The bytes per second at which a drain lets a client read a large response, like a small video.
+const READING_RATE: u64 = 64 * 1024;
+
 /// State shared by the tasks of one connection.
 struct Shared {
     client: Rc<Client>,
@@ -62,8 +66,9 @@ struct Shared {
     field_sections: FieldSectionBudget,
     /// One bit per type of unidirectional stream that the client may open only once.
     opened_stream_types: Cell<u8>,
-    /// Whether a response was so large that the client may read it long after acknowledging it.
-    has_large_response: Cell<bool>,
+    /// Until when a drain waits for the client to read its large responses, if it has had any. It
+    /// may read those long after acknowledging them, and QUIC does not show when it has.
+    reading_deadline: Cell<Option<Instant>>,
     /// Why the proxy closed the connection.
     failure: OnceCell<Error>,
 }
@@ -80,12 +85,12 @@ impl NewConnection {
             guard: RefCell::new(StreamGuard::new(resets)),
             field_sections: FieldSectionBudget::default(),
             opened_stream_types: Cell::new(0),
-            has_large_response: Cell::new(false),
+            reading_deadline: Cell::new(None),
             failure: OnceCell::new(),
         });
         let closing = Notify::new();
         let activity = &shared.client.activity;
-        let mut requests = Box::pin(accept(&shared, &closing));
+        let mut requests = Box::pin(accept(&shared, &closing, &shutdown));
         let mut is_first_poll = true;
         let http = Box::pin(poll_fn(|cx| {
             // This queues the settings for the first packet.
@@ -128,7 +133,7 @@ enum Phase {
 
 /// Accepts streams until the connection is closed, or until the graceful shutdown started by
 /// `closing` completes.
-async fn accept(shared: &Rc<Shared>, closing: &Notify) -> Result<(), Error> {
+async fn accept(shared: &Rc<Shared>, closing: &Notify, drain: &Shutdown) -> Result<(), Error> {
     let quic = &shared.quic;
     let mut control = control::open(shared).await.inspect_err(|error| shared.fail(error))?;
     let mut requests = JoinSet::new();
@@ -144,8 +149,8 @@ async fn accept(shared: &Rc<Shared>, closing: &Notify) -> Result<(), Error> {
     let mut pause = pin!(sleep(Duration::ZERO));
     let mut closed = pin!(closing.notified());
     let reading_time = READING_TIME.min(shared.client.forwarder.timeouts.drain / 2);
-    // After a large response, the close is left to the client, or to the connection's timeouts.
-    while phase != Phase::Done || shared.has_large_response.get() {
+    // After a large response, only a drain closes before the client or the connection's timeouts.
+    while phase != Phase::Done || shared.reading_deadline.get().is_some() {
         let next_phase = tokio::select! {
             biased;
             accepted = poll_fn(|cx| quic.poll_accept_bi(cx)) => {
@@ -187,6 +192,7 @@ async fn accept(shared: &Rc<Shared>, closing: &Notify) -> Result<(), Error> {
                 ping.as_mut().reset(Instant::now() + keep_alive);
                 continue;
             }
+            () = shared.await_reading(drain), if phase == Phase::Done => break,
             () = closed.as_mut(), if phase == Phase::Open => Phase::FirstGoaway,
             () = pause.as_mut(), if phase == Phase::FirstGoaway
                 || (phase == Phase::FinalGoaway && requests.is_empty()) =>
@@ -224,6 +230,21 @@ async fn go_away(control: &mut Writer, stream: u64) -> Result<(), Error> {
 impl Shared {
     fn header_bytes(&self) -> usize {
         self.client.forwarder.limits.header_bytes
+    }
+
+    /// Records that the client has acknowledged a large response of `len` bytes.
+    fn record_large_response(&self, len: u64) {
+        let time = Duration::from_secs(len / READING_RATE);
+        let deadline = Instant::now() + time.min(self.client.forwarder.timeouts.drain / 2);
+        self.reading_deadline.update(|earlier| earlier.max(Some(deadline)));
+    }
+
+    /// Completes once the proxy drains, and the client has had time to read its large responses.
+    async fn await_reading(&self, drain: &Shutdown) {
+        drain.clone().requested().await;
+        if let Some(deadline) = self.reading_deadline.get() {
+            sleep_until(deadline).await;
+        }
     }
 
     /// Marks a stream type as opened, and returns whether it already was.

@@ -67,8 +67,9 @@ pub(super) async fn serve(shared: Rc<Shared>, writer: SendStream, reader: RecvSt
         }
         return responder.writer.stream.set_reset_code(reason.code() as u32);
     }
-    if responder.writer.delivery().acknowledged() > LARGE_RESPONSE {
-        shared.has_large_response.set(true);
+    let len = responder.writer.delivery().acknowledged();
+    if len > LARGE_RESPONSE {
+        shared.record_large_response(len);
     }
     drop(responder);
     // Chromium reads the response only after its upload, so the connection must outlive that.

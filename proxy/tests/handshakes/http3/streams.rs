@@ -83,6 +83,24 @@ fn a_connection_is_not_idle_while_a_refused_upload_continues() {
 }
 
 #[test]
+fn a_drain_closes_an_idle_connection_after_a_large_response() {
+    let body = "x".repeat(300_000);
+    let response = format!("HTTP/1.1 200 OK\r\nContent-Length: 300000\r\n\r\n{body}");
+    // Both are longer than the test's own timeout.
+    let (_upstream, proxy) = start(Behavior::Unread(response.leak()), |config| {
+        config.timeouts.drain = Duration::from_secs(90);
+        config.timeouts.idle = Duration::from_secs(90);
+    });
+    with_clients(async {
+        let connection = Client::new(&proxy).over_quic().handshake(A).await.unwrap();
+        assert!(request(&connection, &head(POST, A, &[])).await.len() > body.len());
+        proxy.request_stop();
+        let reason = connection.closed().await;
+        assert!(matches!(reason, quinn::ConnectionError::ApplicationClosed(_)), "{reason}");
+    });
+}
+
+#[test]
 fn the_last_free_stream_can_be_used_repeatedly() {
     let (upstream, proxy) = start(Behavior::Unread(""), |config| config.limits.http2_streams = 32);
     with_clients(async {
