@@ -94,6 +94,9 @@ impl Lane {
         let ours = trial::run(cell, proxy)?;
 
         let mut summary = ours.counts.to_string();
+        if ours.counts.served == 0 {
+            return Err(io::Error::other(format!("{summary}\n{}", ours.details)));
+        }
         let mut control = Vec::new();
         while ours.counts.failed > tolerated_failures(&control) {
             if control.len() == MAX_CONTROL_RUNS {

@@ -25,13 +25,13 @@ pub(super) struct Outcome {
     pub(super) details: String,
 }
 
-/// Fails if the tool's report can't be read, or if no request was served.
+/// Fails if the tool's report can't be read, or if it counts no request.
 pub(super) fn run(cell: &Cell, server: Server<'_>) -> io::Result<Outcome> {
     let output = disturbed_load(cell, &server)?.finish()?;
     let details = format!("{}\n{}", tail(&output, 15), tail(&server.log(), 5));
     drop(server);
     match report::parse(cell.tool, &output) {
-        Some(counts) if counts.served > 0 => Ok(Outcome { counts, details }),
+        Some(counts) if counts.served + counts.failed > 0 => Ok(Outcome { counts, details }),
         Some(counts) => Err(io::Error::other(format!("{counts}\n{details}"))),
         None => Err(io::Error::other(format!("the report has an unknown format:\n{output}"))),
     }
@@ -69,6 +69,8 @@ fn disturbed_load(cell: &Cell, server: &Server<'_>) -> io::Result<Generator> {
 /// Returns the time for which the tool starts requests.
 fn duration(cell: &Cell) -> Duration {
     match (cell.disturbance, cell.tool) {
+        // wrk may need 15 s for its side of so many handshakes, and sends no request before.
+        (_, Tool::Wrk) if cell.clients > 1000 => Duration::from_secs(30),
         (Disturbance::Pause, _) => PAUSE + Duration::from_secs(5),
         (Disturbance::Flood, _) => FLOOD_OVERLAP + Duration::from_secs(7),
         // These abandon their last requests silently, so only a long load shows a late failure.
