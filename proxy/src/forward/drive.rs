@@ -24,6 +24,9 @@ pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// How long an idle connection keeps its buffers, in case the client soon sends another request.
 const HIBERNATE_AFTER: Duration = Duration::from_secs(2);
 
+/// How late a connection may notice that it has become idle again, or that a request has begun.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
 /// How long a drain waits for the first request of a client that has completed its handshake. The
 /// request is probably on its way.
 pub(super) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -154,7 +157,7 @@ impl ConnectionTimeouts {
     /// The maximum time between checks. The state must be polled, because changes don't wake the
     /// task.
     fn check_interval(&self) -> Duration {
-        self.header.min(self.idle)
+        self.header.min(self.idle).min(MAX_CHECK_INTERVAL)
     }
 }
 

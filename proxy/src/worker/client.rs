@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -403,7 +404,12 @@ impl Worker {
         let new = self.new_connection(&serving, role, connection);
         drop(serving);
         // The future is boxed, so that idle connections don't keep its state.
-        let detect = || PlainConnection::detect(new, Socket::new(stream));
+        let detect = || async {
+            let detect = pin!(PlainConnection::detect(new, Socket::new(stream)));
+            // `detect` has its own timeout, so this only makes room during a shortage.
+            let timer = HandshakeTimer::new(Instant::now());
+            timer.limit(detect, Duration::MAX, || self.pressure()).await.ok()?
+        };
         let Some(connection) = boxed::pin_with(detect).await else { return };
         connection.serve().await;
     }

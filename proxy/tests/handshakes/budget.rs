@@ -195,12 +195,19 @@ fn time_in_the_queue_does_not_count_toward_the_handshake_timeout() {
 fn silent_sockets_at_the_connection_limit_make_room_for_a_client() {
     let mut config = config(&[&["a.example"]]);
     config.proxy.workers = 1;
+    config.proxy.redirect_listen = vec!["127.0.0.1:0".parse().unwrap()];
     config.limits.connections = 20;
     config.timeouts.handshake = Duration::from_secs(3600);
+    config.timeouts.header = Duration::from_secs(3600);
     let proxy = TestProxy::start(config, Signing::Immediate);
     let mut open = Client::new(&proxy).connect("a.example").unwrap();
-    let _silent: Vec<_> = (0..40).map(|_| TcpStream::connect(proxy.address()).unwrap()).collect();
-    Client::new(&proxy).connect("a.example").unwrap();
+    for address in [proxy.plain.unwrap(), proxy.address()] {
+        let silent: Vec<_> = (0..24).map(|_| TcpStream::connect(address).unwrap()).collect();
+        proxy.wait_for_metric("hsm_proxy_findings{kind=\"connection-limit\"} 1\n");
+        Client::new(&proxy).connect("a.example").unwrap();
+        drop(silent);
+        proxy.wait_for_metric("hsm_proxy_connections 1\n");
+    }
     assert!(get(&mut open, "a.example").starts_with("HTTP/1.1 200"));
 }
 

@@ -55,7 +55,7 @@ impl Default for Timeouts {
         Self {
             handshake: Duration::from_secs(60),
             sign: Duration::from_secs(5),
-            header: Duration::from_secs(10),
+            header: Duration::from_secs(60),
             idle: Duration::from_secs(60),
             stall: Duration::from_secs(60),
             upstream_connect: Duration::from_secs(5),
