@@ -214,7 +214,7 @@ mod tests {
             ("log = 'access.log'", "did you mean `access-log`?"),
             ("tls = 'internal'", "cert = \"acme\""),
             ("zzzzzz = 1", "`zzzzzz`; docs/configuration.md lists the keys"),
-            ("[tls]\nzzzzzz = 1", "`zzzzzz`; the keys are `"),
+            ("to = 'http://b'\n[tls]\nzzzzzz = 1", "`zzzzzz`; the keys are `"),
         ] {
             let error = Config::parse(&format!("[[site]]\nhost = 'a'\n{line}")).unwrap_err();
             assert!(error.message().contains(expected), "{error}");

@@ -45,7 +45,7 @@ mod tests {
             ("[[site]]", "rate-limits = ['5r/m']", "rate-limits = [{ rate = \""),
             ("[[site]]", "basic-auth = { admin = 'a' }", ".htpasswd\""),
             ("[[site]]", "deny-file = 5", "deny-file = \"/"),
-            ("[[passthrough]]", "to = true", "to = \"tcp://"),
+            ("[[passthrough]]", "to = { a = 1 }", "to = \"tcp://"),
             // The later mistake must not make `[true]` look like a correction.
             ("[[site]]", "compress = true\nallow = 5", "compress = [\"br\", "),
         ] {
