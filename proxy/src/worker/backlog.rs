@@ -64,7 +64,7 @@ pub(super) struct Totals {
 }
 
 /// A new length of the queue.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Resize {
     /// Clients leave before they are served.
     Shrink(u32),

@@ -205,7 +205,7 @@ async fn a_hibernated_connection_resumes_and_is_closed_when_idle() {
             client.write_all(b"GET / HT").await.unwrap();
             let start = Instant::now();
             assert_eq!(client.read(&mut answer).await.unwrap(), 0);
-            assert!((10..=20).contains(&start.elapsed().as_secs()), "{:?}", start.elapsed());
+            assert!((60..=70).contains(&start.elapsed().as_secs()), "{:?}", start.elapsed());
         })
         .await;
 }

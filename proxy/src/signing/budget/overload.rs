@@ -79,8 +79,8 @@ impl Overload {
         // them. It is complete if half of the clients leave.
         let clients = self.served as f32 + self.departed as f32;
         let caution = (2.0 * self.departed as f32 / clients.max(1.0)).min(1.0);
-        let patience = max_wait.saturating_sub((max_wait - safe_wait).mul_f32(caution));
-        Some(patience.saturating_sub(latency).max(TARGET_WAIT)..self.longest_wait + MAX_MARGIN)
+        let usable_wait = max_wait.saturating_sub((max_wait - safe_wait).mul_f32(caution));
+        Some(usable_wait.saturating_sub(latency).max(TARGET_WAIT)..self.longest_wait + MAX_MARGIN)
     }
 
     /// Records that a client is served after this wait.

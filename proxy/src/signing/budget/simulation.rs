@@ -73,7 +73,8 @@ impl Simulation {
         let (Client::Tcp(seconds) | Client::Quic(seconds)) = client;
         let start = Instant::now();
         let leaves_at = start + seconds * SECOND;
-        let (this, site) = (Rc::clone(self), site.to_owned());
+        let this = Rc::clone(self);
+        let site = site.to_owned();
         // The proxy's side continues after the client has left.
         let proxy = tokio::task::spawn_local(async move {
             match client {
@@ -271,8 +272,8 @@ proptest! {
         Simulation::run(capacity, Duration::ZERO, async |it| {
             // QUIC clients that have left stay in the queue for a while, and need spare capacity.
             let percent = if is_quic { percent * 3 / 4 } else { percent };
-            let patience = if is_endless { 3600 } else { timeout };
-            let client = if is_quic { Client::Quic(patience) } else { Client::Tcp(patience) };
+            let seconds = if is_endless { 3600 } else { timeout };
+            let client = if is_quic { Client::Quic(seconds) } else { Client::Tcp(seconds) };
             let mut tasks = JoinSet::new();
             let mut last_second = 0;
             for (disturbance, start, seconds) in disturbances {
