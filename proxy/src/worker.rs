@@ -43,6 +43,7 @@ use crate::metrics::Metrics;
 use crate::observe::access_log::{RelayEntry, WorkerLog};
 use crate::observe::traces::{Exporters, Tracer};
 use crate::peers::connection::ClientConnection;
+use crate::peers::handshake_timer::Pressure;
 use crate::quic::{self, Port};
 use crate::shutdown::{Shutdown, ShutdownHandle};
 use crate::signing::SigningBudget;
@@ -320,6 +321,10 @@ impl WorkerGeneration {
 impl SettingsSource for Worker {
     fn current(&self) -> Rc<Settings> {
         Rc::clone(&self.serving().settings)
+    }
+
+    fn are_connections_scarce(&self) -> bool {
+        self.pressure() == Pressure::Shortage
     }
 }
 

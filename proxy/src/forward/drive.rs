@@ -15,6 +15,7 @@ use super::activity::Waiting;
 use crate::config::Timeouts;
 use crate::pause;
 use crate::peers::connection::Protocol;
+use crate::peers::handshake_timer;
 use crate::shutdown::Shutdown;
 use crate::wake_gate::WakeGate;
 
@@ -116,13 +117,18 @@ impl ConnectionTimeouts {
         }
     }
 
-    fn check(&self, waiting: Waiting, now: Instant) -> Action {
+    fn check(&self, waiting: Waiting, client: &Client, now: Instant) -> Action {
+        let head_deadline = |since| {
+            let since = pause::restart(since, now);
+            let is_slow = now - since >= handshake_timer::GRACE_PERIOD;
+            if is_slow && client.are_connections_scarce() { now } else { since + self.header }
+        };
         let (deadline, action) = match waiting {
             Waiting::FirstRequest(since) => {
-                (pause::restart(since, now) + self.header, Action::Abort(ServeError::HeadTimeout))
+                (head_deadline(since), Action::Abort(ServeError::HeadTimeout))
             }
             Waiting::Head(since) if self.any_byte_starts_head => {
-                (pause::restart(since, now) + self.header, Action::Abort(ServeError::HeadTimeout))
+                (head_deadline(since), Action::Abort(ServeError::HeadTimeout))
             }
             Waiting::Head(since) | Waiting::NextRequest(since) => {
                 (since + self.idle, Action::Close)
@@ -233,7 +239,7 @@ where
                     closing = true;
                     close(connection.as_mut());
                 }
-                match limits.check(waiting, now) {
+                match limits.check(waiting, client, now) {
                     Action::Wait(until) => {
                         let next_check = match activity.idle_since() {
                             Some(since) if now - since >= HIBERNATE_AFTER => {

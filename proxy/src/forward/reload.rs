@@ -45,6 +45,9 @@ pub(crate) struct Settings {
 pub(crate) trait SettingsSource {
     /// Returns the current settings. Called for each request, so it must be cheap.
     fn current(&self) -> Rc<Settings>;
+
+    /// Whether slow clients must make room for others.
+    fn are_connections_scarce(&self) -> bool;
 }
 
 /// How a connection relates to the current configuration.
@@ -146,6 +149,10 @@ impl Client {
         }
         let latest = self.with_latest_settings();
         if is_current(&latest) { latest } else { self.apply(reload_tracker, &latest, &settings) }
+    }
+
+    pub(super) fn are_connections_scarce(&self) -> bool {
+        self.reload_tracker.as_ref().is_some_and(|it| it.source.are_connections_scarce())
     }
 
     /// Returns this connection's client for the latest settings that were applied to it.

@@ -300,6 +300,10 @@ impl Proxy {
 struct NoReloads(Rc<Settings>);
 
 impl SettingsSource for NoReloads {
+    fn are_connections_scarce(&self) -> bool {
+        false
+    }
+
     fn current(&self) -> Rc<Settings> {
         Rc::clone(&self.0)
     }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::pause;
 
 /// How long a client may take under [`Pressure`].
-const GRACE_PERIOD: Duration = Duration::from_secs(10);
+pub(crate) const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// How long a client may send nothing at all during a shortage. The first bytes normally
 /// arrive together with the connection.

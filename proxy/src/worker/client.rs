@@ -408,7 +408,11 @@ impl Worker {
             let detect = pin!(PlainConnection::detect(new, Socket::new(stream)));
             // `detect` has its own timeout, so this only makes room during a shortage.
             let timer = HandshakeTimer::new(Instant::now());
-            timer.limit(detect, Duration::MAX, || self.pressure()).await.ok()?
+            let detected = timer.limit(detect, Duration::MAX, || self.pressure()).await;
+            if detected.is_err() {
+                tracing::debug!(client = %endpoints.client, "silent connection evicted");
+            }
+            detected.ok()?
         };
         let Some(connection) = boxed::pin_with(detect).await else { return };
         connection.serve().await;

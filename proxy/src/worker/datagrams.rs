@@ -239,8 +239,11 @@ impl Worker {
         let origin = Origin::new(listener, endpoints);
         let settings = (&*generation.tls, origin, limits);
         let handshake = {
-            let handshake = pin!(self.handshaker.accept_quic(attempt, tls, settings, &mut info));
             let max = self.share(generation.limits.handshakes);
+            // A flooded site must leave handshakes for the others.
+            let has_room = || self.quic.handshakes.get() < max / 2;
+            let handshake =
+                pin!(self.handshaker.accept_quic(attempt, tls, settings, &has_room, &mut info));
             let pressure =
                 || self.pressure_with(max.saturating_sub(self.quic.handshakes.get()), max);
             timer.limit(handshake, generation.timeouts.handshake, pressure).await

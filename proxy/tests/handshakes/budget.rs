@@ -212,6 +212,19 @@ fn silent_sockets_at_the_connection_limit_make_room_for_a_client() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn a_client_that_sends_no_request_makes_room_at_the_connection_limit() {
+    let mut config = config(&[&["a.example"]]);
+    config.limits.connections = 1;
+    config.timeouts.header = Duration::from_secs(3600);
+    let proxy = TestProxy::start(config, Signing::Immediate);
+    let _silent = Client::new(&proxy).connect("a.example").unwrap();
+    let mut next = Client::new(&proxy).hello("a.example");
+    next.set_read_timeout(Some(3 * TEST_TIMEOUT)).unwrap();
+    next.read_exact(&mut [0]).unwrap();
+}
+
+#[test]
 fn a_wait_at_the_connection_limit_is_a_finding() {
     let mut config = config(&[&["a.example"]]);
     config.limits.connections = 1;

@@ -197,7 +197,7 @@ async fn retransmit(presence: &Presence, leaves_at: Instant) {
         presence.on_datagram();
         interval *= 2;
     }
-    pending().await
+    pending::<()>().await;
 }
 
 #[derive(Debug, Clone, Copy)]

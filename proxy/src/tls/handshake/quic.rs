@@ -85,12 +85,14 @@ impl Handshaker {
     ///
     /// The handshake holds a stack from its ClientHello to its signature, even while it is queued,
     /// because the call into quinn-proto can't return in between. So the caller must limit
-    /// concurrency.
+    /// concurrency. `has_room` returns whether it can spare a stack for a client that has probably
+    /// left.
     pub(crate) async fn accept_quic(
         &self,
         attempt: Attempt,
         QuicTls { factory, mut request }: QuicTls,
         (tls, origin, limits): (&Tls, Origin, HandshakeLimits<'_>),
+        has_room: &dyn Fn() -> bool,
         info: &mut HandshakeInfo,
     ) -> Result<EstablishedQuic, HandshakeError> {
         let presence = attempt.presence();
@@ -105,7 +107,8 @@ impl Handshaker {
                     biased;
                     done = &mut fiber => step_result = Some(done),
                     Ok(request) = &mut request => {
-                        match self.configure(request, tls, origin, limits, &presence, info).await {
+                        let settings = (tls, origin, limits);
+                        match self.configure(request, settings, &presence, has_room, info).await {
                             Ok(configured) => admitted = Some(configured),
                             Err(error) => {
                                 // Finishing the step sends the refusal to the client.
@@ -153,10 +156,9 @@ impl Handshaker {
     async fn configure<'a>(
         &self,
         ConfigRequest { accepted, records, reply }: ConfigRequest,
-        tls: &'a Tls,
-        origin: Origin,
-        limits: HandshakeLimits<'_>,
+        (tls, origin, limits): (&'a Tls, Origin, HandshakeLimits<'_>),
         presence: &Presence,
+        has_room: &dyn Fn() -> bool,
         info: &mut HandshakeInfo,
     ) -> Result<Admitted<'a>, HandshakeError> {
         let hello = accepted.client_hello();
@@ -178,7 +180,8 @@ impl Handshaker {
                     Ok(progress) => {
                         return Ok((selection.config, Admitted { site: selection.site, progress }));
                     }
-                    Err(HandshakeError::Disconnected(_)) if presence.has_returned().await => {}
+                    Err(HandshakeError::Disconnected(_))
+                        if has_room() && presence.has_returned().await => {}
                     Err(error) => return Err((Refusal::Temporary, error)),
                 }
             }
