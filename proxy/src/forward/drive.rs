@@ -121,7 +121,11 @@ impl ConnectionTimeouts {
         let head_deadline = |since| {
             let since = pause::restart(since, now);
             let is_slow = now - since >= handshake_timer::GRACE_PERIOD;
-            if is_slow && client.are_connections_scarce() { now } else { since + self.header }
+            if is_slow && !client.are_connections_scarce() {
+                since + self.header
+            } else {
+                since + self.header.min(handshake_timer::GRACE_PERIOD)
+            }
         };
         let (deadline, action) = match waiting {
             Waiting::FirstRequest(since) => {

@@ -40,10 +40,10 @@ impl Shortages {
         }
     }
 
-    /// Whether this shortage is among the current findings.
-    pub(crate) fn is_recent(&self, shortage: &Shortage) -> bool {
+    /// Whether this shortage has occurred within `period`.
+    pub(crate) fn is_recent(&self, shortage: &Shortage, period: Duration) -> bool {
         let latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        latest.get(shortage).is_some_and(|time| time.elapsed() < RETENTION)
+        latest.get(shortage).is_some_and(|time| time.elapsed() < period)
     }
 
     /// Reports a shortage until `wait` is ready.

@@ -124,6 +124,8 @@ impl Worker {
         listener_info: &Rc<ListenerInfo>,
         drain_guard: &mpsc::Sender<Infallible>,
     ) {
+        // No task runs meanwhile, so none can have read its PROXY header yet.
+        listener_info.headers.add_permits(listener::BACKLOG as usize);
         for _ in 0..listener::BACKLOG {
             match listener::try_accept(listener) {
                 Ok((stream, remote)) => {

@@ -49,7 +49,7 @@ pub(super) struct ListenerInfo {
     /// The proxy's address on all of these connections. `None` if it differs between them.
     local: Option<SocketAddr>,
     /// Permits for connections that wait for their PROXY header.
-    headers: Arc<Semaphore>,
+    pub(super) headers: Arc<Semaphore>,
     /// How many clients have closed the connection during its handshake.
     pub(super) departures: Cell<u64>,
 }

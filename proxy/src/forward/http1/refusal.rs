@@ -95,7 +95,8 @@ impl Refusal {
     /// A request whose head did not arrive in time. The client gets no response, since it is still
     /// sending.
     pub(crate) fn timeout() -> Self {
-        let reason = "the request head did not arrive within timeouts.header";
+        let reason = "the request head did not arrive within timeouts.header, or within ten \
+                      seconds while connections were scarce";
         Self { status: StatusCode::REQUEST_TIMEOUT, reason, request: parse_request_line(b"") }
     }
 
