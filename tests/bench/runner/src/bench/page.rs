@@ -22,7 +22,7 @@ use super::peers::{Kind, Peer, Settings, Testbed};
 use super::results::{now, write_json};
 use super::{Bench, machine, select, upstream};
 use browser::{Browser, Lane};
-use content::{DOWNLOAD, PAGES, Page, URGENT, WARM_UP};
+use content::{DOWNLOAD, PAGES, Page, WARM_UP};
 use link::{LINKS, Link, MEDIUM, PROTOCOLS, Protocol, TYPICAL};
 use table::Table;
 use xtask::cargo::Workspace;
@@ -156,7 +156,7 @@ fn start_servers(
 /// Returns the selected pages, each with its links.
 fn cases(names: &[String]) -> impl Iterator<Item = (&'static Page, &'static Link)> {
     selected(&PAGES, |it| it.name, names).flat_map(|page| {
-        let links: &[Link] = if page.name == URGENT.name { &[MEDIUM] } else { &LINKS };
+        let links: &[Link] = if page.has_late_requests() { &[MEDIUM] } else { &LINKS };
         selected(links, |it| it.name, names).map(move |link| (page, link))
     })
 }

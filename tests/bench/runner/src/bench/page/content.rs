@@ -7,10 +7,13 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::link::{Link, Protocol};
-use Resource::{Deferred, Download, HeadScript, Image, LateScript, Module, Stylesheet, Urgent};
+use Resource::{
+    ApiCall, Deferred, Download, HeadScript, Image, LateScript, LazyImage, LongFetch, LongVideo,
+    Module, Stylesheet, Urgent,
+};
 use xtask::error::Error;
 
-pub(super) const PAGES: [Page; 4] = [
+pub(super) const PAGES: [Page; 6] = [
     Page {
         name: "article",
         resources: &[
@@ -31,12 +34,20 @@ pub(super) const PAGES: [Page; 4] = [
         ],
     },
     URGENT,
+    Page {
+        name: "fetch",
+        resources: &[(LongFetch, 1, 30_000_000), (LazyImage, 3, 20_000), (ApiCall, 1, 20_000)],
+    },
+    Page {
+        name: "video",
+        resources: &[(LongVideo, 1, 30_000_000), (LazyImage, 3, 20_000), (ApiCall, 1, 20_000)],
+    },
     DOWNLOAD,
 ];
 
 pub(super) const DOWNLOAD: Page = Page { name: "download", resources: &[(Download, 1, 2_000_000)] };
 
-pub(super) const URGENT: Page =
+const URGENT: Page =
     Page { name: "urgent", resources: &[(Download, 30, 200_000), (Urgent, 1, 100_000)] };
 
 pub(super) const WARM_UP: Page =
@@ -44,6 +55,11 @@ pub(super) const WARM_UP: Page =
 
 /// A GIF of one pixel. Browsers ignore the padding after it.
 const GIF: &[u8] = b"GIF89a\x01\0\x01\0\x80\0\0\0\0\0\0\0\0,\0\0\0\0\x01\0\x01\0\0\x02\x02D\x01\0;";
+
+/// The header of a WAV file of unknown length, with 192 kHz, two channels and 16 bits. It needs no
+/// encoder, and its 6 Mbit/s keep a `<video>` element loading.
+const WAV: &[u8] = b"RIFF\xff\xff\xff\x7fWAVEfmt \x10\0\0\0\x01\0\x02\0\0\xee\x02\0\0\xb8\x0b\0\
+    \x04\0\x10\0data\0\xff\xff\x7f";
 
 /// The time of each event, in milliseconds.
 pub(super) type Times = BTreeMap<Event, f64>;
@@ -54,6 +70,8 @@ pub(super) enum Event {
     FirstPaint,
     DomContentLoaded,
     Urgent,
+    /// The images and the API call that start during a long response.
+    Lazy,
     Total,
 }
 
@@ -63,6 +81,7 @@ impl Event {
             Self::FirstPaint => "first paint",
             Self::DomContentLoaded => "DOMContentLoaded",
             Self::Urgent => "urgent fetch",
+            Self::Lazy => "images and API call",
             Self::Total => "total",
         }
     }
@@ -77,17 +96,23 @@ pub(super) struct Page {
 impl Page {
     /// Returns the length of the resources that are needed up to this event.
     pub(super) fn bytes_until(&self, event: Event) -> usize {
-        let needed = self.resources.iter().filter(|(kind, ..)| kind.blocks() <= event);
+        let is_needed = |kind: Resource| kind.blocks().is_some_and(|it| it <= event);
+        let needed = self.resources.iter().filter(|(kind, ..)| is_needed(*kind));
         needed.map(|(_, count, length)| count * length).sum()
+    }
+
+    /// Whether it measures requests that start while others fill the link.
+    pub(super) fn has_late_requests(&self) -> bool {
+        self.resources.iter().any(|(kind, ..)| matches!(kind, Urgent | LazyImage | ApiCall))
     }
 
     /// Returns the time of each event if the link carried only the bytes that it needs.
     pub(super) fn limits(&self, link: &Link, protocol: &Protocol) -> Times {
         let limit = |event| match (event, self.bytes_until(event) as f64) {
-            (Event::Urgent, bytes) => link.time(1.0, bytes),
+            (Event::Urgent | Event::Lazy, bytes) => link.time(1.0, bytes),
             (_, bytes) => link.cold_time(protocol, self.html().len() as f64, bytes),
         };
-        let events = self.resources.iter().map(|(kind, ..)| kind.blocks());
+        let events = self.resources.iter().filter_map(|(kind, ..)| kind.blocks());
         events.map(|event| (event, limit(event).round())).collect()
     }
 
@@ -101,8 +126,9 @@ impl Page {
             let extension = match kind {
                 Stylesheet => "css",
                 HeadScript | LateScript | Module | Deferred => "js",
-                Image => "gif",
-                Download | Urgent => "bin",
+                Image | LazyImage => "gif",
+                Download | Urgent | LongFetch | ApiCall => "bin",
+                LongVideo => "wav",
             };
             (0..count).map(move |index| (kind, format!("{kind:?}{index}.{extension}"), length))
         })
@@ -119,15 +145,22 @@ enum Resource {
     Image,
     Download,
     Urgent,
+    LongFetch,
+    LongVideo,
+    LazyImage,
+    ApiCall,
 }
 
 impl Resource {
-    fn blocks(self) -> Event {
+    /// Returns the first event that waits for it. The page is left before a long response ends.
+    fn blocks(self) -> Option<Event> {
         match self {
-            Stylesheet | HeadScript => Event::FirstPaint,
-            LateScript | Module | Deferred => Event::DomContentLoaded,
-            Urgent => Event::Urgent,
-            Image | Download => Event::Total,
+            Stylesheet | HeadScript => Some(Event::FirstPaint),
+            LateScript | Module | Deferred => Some(Event::DomContentLoaded),
+            Urgent => Some(Event::Urgent),
+            LazyImage | ApiCall => Some(Event::Lazy),
+            Image | Download => Some(Event::Total),
+            LongFetch | LongVideo => None,
         }
     }
 
@@ -140,6 +173,10 @@ impl Resource {
             Image => format!("<p>Figure<p><img src={name} width=600 height=400>"),
             Download => format!("<script>download('{name}')</script>"),
             Urgent => format!("<script>urgent('{name}')</script>"),
+            LongFetch => format!("<script>read('{name}')</script>"),
+            LongVideo => format!("<video src={name} preload=auto autoplay muted></video>"),
+            LazyImage => format!("<script>lazy(image, '{name}')</script>"),
+            ApiCall => format!("<script>lazy(read, '{name}')</script>"),
         }
     }
 }
@@ -159,7 +196,11 @@ pub(super) fn create(root: &Path) -> Result<(), Error> {
         fs::create_dir_all(&directory).map_err(Error::file(&directory))?;
         fs::write(directory.join("index.html"), page.html()).map_err(Error::file(&directory))?;
         for (kind, name, length) in page.files() {
-            let mut content = if kind == Image { GIF.to_vec() } else { Vec::new() };
+            let mut content = match kind {
+                Image | LazyImage => GIF.to_vec(),
+                LongVideo => WAV.to_vec(),
+                _ => Vec::new(),
+            };
             content.resize(length, b' ');
             fs::write(directory.join(name), content).map_err(Error::file(&directory))?;
         }

@@ -14,6 +14,18 @@ function urgent(url) {
   fetches.push(sleep(2000).then(measure));
 }
 
+const image = (src) => Object.assign(new Image(), { src }).decode();
+
+// All of these start together, so the last one to finish sets the time.
+function lazy(load, url) {
+  const measure = async () => {
+    const start = performance.now();
+    await load(url);
+    times.lazy = performance.now() - start;
+  };
+  fetches.push(sleep(1500).then(measure));
+}
+
 onload = async () => {
   await Promise.allSettled(fetches);
   times.total = performance.now();
@@ -21,7 +33,9 @@ onload = async () => {
   do await sleep(50);
   while (document.images.length && !paint());
   const [page] = performance.getEntriesByType("navigation");
-  const resources = performance.getEntriesByType("resource");
+  // A long response is unfinished, or has an entry for each range.
+  const isAwaited = (it) => !it.name.includes("/Long");
+  const resources = performance.getEntriesByType("resource").filter(isAwaited);
   times["first-paint"] = paint()?.startTime;
   times["dom-content-loaded"] = page.domContentLoadedEventStart;
   const report = {

@@ -57,6 +57,7 @@ impl Table {
             };
             let bounds = match event {
                 Event::Urgent => vec![("best peer", best(PEERS))],
+                Event::Lazy => vec![("1.25 × best peer", best(PEERS).map(|it| 1.25 * it))],
                 _ if self.link != SLOW.name => Vec::new(),
                 Event::Total => {
                     vec![("1.05 × baseline", best(&[Kind::Baseline]).map(|it| 1.05 * it))]
