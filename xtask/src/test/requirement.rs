@@ -262,6 +262,7 @@ static MANUAL: &[Requirement] = &[
         &["go", "/usr/share/gocode/src/github.com/ThalesIgnite/crypto11/aead.go"],
     ),
     Requirement { name: "dotnet", kind: Kind::Conda(&[("dotnet-sdk", "10.0.401")]) },
+    programs("ffmpeg", &["ffmpeg"], &["ffmpeg"]),
     programs("firefox", &["firefox-esr"], &["firefox-esr"]),
     programs(
         "go-h2c",

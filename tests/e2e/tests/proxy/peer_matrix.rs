@@ -38,7 +38,8 @@ fn the_cells_of_known_faults_pass() {
 
 #[test]
 #[ignore = "manual: takes minutes; needs privileged, iproute2, nftables, java, java-http, go, \
-            go-h2c, node, chromium, firefox, nss, dotnet, python-http, pypi, django, caddy"]
+            go-h2c, node, chromium, firefox, nss, dotnet, python-http, pypi, django, caddy, \
+            ffmpeg"]
 fn no_cell_fails_that_the_control_passes() {
     let table = Table::read();
     assert_cells(&table, table.cells().into_iter(), |world, lane, cell| {

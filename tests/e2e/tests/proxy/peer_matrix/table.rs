@@ -35,7 +35,7 @@ impl Table {
         for scenario in &self.scenario {
             let select = |rows, names: &[String]| -> Vec<_> {
                 if scenario.clients.is_empty() && scenario.upstreams.is_empty() {
-                    peers(rows).collect()
+                    peers(rows).filter(|peer| !peer.row.only_by_name).collect()
                 } else {
                     names.iter().map(|name| find(rows, name)).collect()
                 }
@@ -58,7 +58,7 @@ impl Table {
 
 /// A client or an upstream.
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(super) struct Row {
     versions: Vec<String>,
     /// The key of a command in `builds`, which runs once before the driver.
@@ -70,6 +70,9 @@ pub(super) struct Row {
     /// The kinds of transfers that the driver does not make.
     #[serde(default)]
     lacks: Vec<Kind>,
+    /// Leaves it out of the scenarios for all peers.
+    #[serde(default)]
+    only_by_name: bool,
 }
 
 #[derive(Deserialize)]

@@ -23,7 +23,7 @@ async function* paced(chunks, rate, gate) {
 
 async function handle(request, response) {
   const url = new URL(request.url, "http://upstream");
-  const { delay, rate, gate } = Object.fromEntries(url.searchParams);
+  const { delay, rate, gate, receipt } = Object.fromEntries(url.searchParams);
   const file = url.pathname.slice(1);
   response.setHeader("access-control-allow-origin", "*");
   response.setHeader("timing-allow-origin", "*");
@@ -36,7 +36,10 @@ async function handle(request, response) {
   if (request.method === "POST") {
     const hash = createHash("sha256");
     for await (const chunk of paced(request, Number(rate), gate)) hash.update(chunk);
-    return response.end(hash.digest("hex"));
+    const digest = hash.digest("hex");
+    // For a client that does not read the response.
+    if (receipt) fs.symlinkSync(digest, receipt);
+    return response.end(digest);
   }
   response.setHeader("cache-control", "max-age=3600");
   response.setHeader("content-length", fs.statSync(file).size);
