@@ -110,6 +110,7 @@ jobs:
       - run: |
           export HSM_TEST_BIN_DIR="$PWD/target/release"
           cargo xtask test --manual --no-capture no_cell_has_more_failures
+          cargo xtask test --manual --no-capture a_thousand_waiting_uploads
 
   calibration:
     runs-on: ubuntu-24.04

@@ -103,6 +103,7 @@ pub(crate) struct Forwarder {
     files: FileCache,
     request_spools: Rc<SpoolStorage>,
     response_spools: Rc<SpoolStorage>,
+    upload_spools: Rc<SpoolStorage>,
     timeouts: Timeouts,
     max_line_len: usize,
     clients: Arc<Clients>,
@@ -336,6 +337,7 @@ impl Forwarder {
             compressors: CompressorSlots::default(),
             files: FileCache::default(),
             response_spools: Rc::new(spools.for_responses()),
+            upload_spools: Rc::new(spools.for_uploads()),
             request_spools: Rc::new(spools),
             timeouts: timeouts.clone(),
             max_line_len,
@@ -348,6 +350,7 @@ impl Forwarder {
     pub(crate) fn with_spool_usage(mut self, usage: &SpoolUsage) -> Self {
         self.request_spools = Rc::new(SpoolStorage::new(&self.limits, usage));
         self.response_spools = Rc::new(self.request_spools.for_responses());
+        self.upload_spools = Rc::new(self.request_spools.for_uploads());
         self
     }
 
@@ -409,6 +412,7 @@ impl NewConnection {
             let controls = Controls { close: Http2::close, hibernate: Http2::hibernate };
             drive(http, controls, &client, &limits, &shutdown).await
         };
+        client.activity.uploads_ended().await;
         client.with_latest_settings().finish(result);
         let tunnel = client.tunnel.take();
         if let Some(tunnel) = tunnel {

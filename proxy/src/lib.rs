@@ -50,6 +50,7 @@ mod throttle;
 mod tls;
 mod trace_ids;
 mod unix_time;
+mod uploads;
 mod upstream;
 mod wake_gate;
 mod worker;

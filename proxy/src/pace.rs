@@ -20,9 +20,6 @@ pub(crate) const MIN_CHUNK: usize = 16 * 1024;
 pub(crate) const SMALL_CHUNK: usize = 32 * 1024;
 pub(crate) const LARGE_CHUNK: usize = 128 * 1024;
 
-/// The most that waiting bodies add to the flow control windows of a worker's connections.
-const MAX_WORKER_GROWTH: usize = 300 << 20;
-
 /// A fast receiver accepts this much within [`PERIOD`].
 const FAST_BYTES: usize = 2 << 20;
 const PERIOD: Duration = Duration::from_millis(500);
@@ -75,13 +72,6 @@ impl Pace {
         self.record(space - buffer.remaining());
         Poll::Ready(Ok(()))
     }
-}
-
-/// Returns how much waiting bodies may add to a connection's window: half of what the `others`
-/// leave. That covers the default number of streams. Otherwise queued uploads could starve the one
-/// that the upstream is reading, and none would complete.
-pub(crate) fn max_window_growth(others: usize) -> usize {
-    (MAX_WORKER_GROWTH - others) / 2
 }
 
 /// Keeps the kernel from accepting megabytes for a TCP peer that does not read. They would take

@@ -8,6 +8,7 @@ mod congestion;
 mod delivery;
 mod ids;
 mod listener;
+mod overflow;
 mod port;
 mod presence;
 mod socket;

@@ -28,7 +28,7 @@ pub(crate) use quota::SpoolUsage;
 use quota::{Quota, Reservation};
 
 use crate::config::{Config, Limits};
-use crate::disk::FileReader;
+use crate::disk::{FileReader, is_in_memory};
 use crate::file_io;
 use crate::pace::MIN_CHUNK;
 use crate::throttle::Throttle;
@@ -36,7 +36,7 @@ use crate::throttle::Throttle;
 /// The maximum number of bytes that one spool keeps in memory.
 const MAX_MEMORY: usize = 128 * 1024;
 
-/// The most concurrent writes of a worker for requests, and for responses. Each takes a thread.
+/// The most concurrent writes of a worker for each kind of body. Each takes a thread.
 const MAX_WRITES: usize = 4;
 
 const LOG_PERIOD: Duration = Duration::from_secs(10);
@@ -46,6 +46,8 @@ pub(crate) struct SpoolStorage {
     memory: Quota,
     disk: Quota,
     directory: Arc<Path>,
+    /// Whether a directory in memory, such as a tmpfs, counts as not writable.
+    needs_disk: bool,
     writes: Arc<Semaphore>,
     log: Throttle,
 }
@@ -88,6 +90,7 @@ impl SpoolStorage {
             memory: usage.memory(limits.buffer_memory as u64),
             disk: usage.disk(limits.buffer_disk as u64),
             directory: directory(limits).into(),
+            needs_disk: false,
             writes: Arc::new(Semaphore::new(MAX_WRITES)),
             log: Throttle::with_burst(1, LOG_PERIOD),
         }
@@ -100,9 +103,15 @@ impl SpoolStorage {
             memory: self.memory.half(),
             disk: self.disk.half(),
             directory: Arc::clone(&self.directory),
+            needs_disk: false,
             writes: Arc::new(Semaphore::new(MAX_WRITES)),
             log: Throttle::with_burst(1, LOG_PERIOD),
         }
+    }
+
+    /// Returns the storage for [waiting uploads](crate::uploads). Its purpose is to free memory.
+    pub(crate) fn for_uploads(&self) -> Self {
+        Self { memory: self.memory.none(), needs_disk: true, ..self.for_responses() }
     }
 
     /// The most bytes that a spool can hold if it is the only one.
@@ -157,8 +166,8 @@ impl Spool {
         }
         if !self.disk.grow_to(end) {
             self.storage.warn(format_args!(
-                "a body can't be buffered: responses are streamed above half of \
-                 limits.buffer-disk, and requests get 503 above all of it"
+                "a body can't be buffered: above half of limits.buffer-disk, responses are \
+                 streamed and uploads wait; above all of it, buffered requests get 503"
             ));
             return Err(SpoolFull);
         }
@@ -166,10 +175,14 @@ impl Spool {
         let directory = Arc::clone(&self.storage.directory);
         let tail = mem::replace(&mut self.tail, Memory::new(&self.storage));
         let last = data.clone();
+        let needs_disk = self.storage.needs_disk;
         let permit = Arc::clone(&self.storage.writes).acquire_owned();
         let write = move |_permit| {
             let file = file.map_or_else(|| create_file(&directory).map(Arc::new), Ok);
             let result = file.and_then(|file| {
+                if needs_disk && offset == 0 && is_in_memory(&file) {
+                    return Err(io::Error::other("it is in memory, not on a disk"));
+                }
                 file.write_all_at(&tail.bytes, offset)?;
                 file.write_all_at(&last, offset + tail.bytes.len() as u64)?;
                 Ok(file)
@@ -242,6 +255,11 @@ impl Spool {
         if let Some(reader) = &mut self.reader {
             *reader = FileReader::new(Arc::clone(reader.file()), 0);
         }
+    }
+
+    /// The unread bytes in the file.
+    pub(crate) fn len_on_disk(&self) -> u64 {
+        self.reader.as_ref().map_or(0, |reader| self.file_len - reader.offset())
     }
 
     pub(crate) fn is_empty(&self) -> bool {

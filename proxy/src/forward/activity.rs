@@ -69,6 +69,12 @@ pub(super) struct Activity {
     send_buffer: OnceLock<SendBuffer>,
     /// The number of chunks that were passed to h2 since the client last sent anything.
     chunks: AtomicU32,
+    /// The number of [`PendingUpload`] guards.
+    uploads: AtomicU32,
+    /// Notified when that number falls to zero.
+    no_uploads: Notify,
+    /// Whether the client has closed the connection during a request.
+    is_client_gone: AtomicBool,
 }
 
 /// The event that a connection is waiting for, and since when.
@@ -124,6 +130,9 @@ impl Activity {
             raw_paths: OnceLock::new(),
             send_buffer: OnceLock::new(),
             chunks: AtomicU32::new(0),
+            uploads: AtomicU32::new(0),
+            no_uploads: Notify::new(),
+            is_client_gone: AtomicBool::new(false),
         }
     }
 
@@ -203,6 +212,27 @@ impl Activity {
     /// Whether the client may still be sending a body that is no longer needed.
     pub(super) fn may_still_send(&self) -> bool {
         self.last_has_body.load(Relaxed)
+    }
+
+    /// Records that all bytes from the client were read, and that it can't get a response. The
+    /// exchanges that are to continue must be polled afterwards.
+    pub(super) fn mark_client_gone(&self) {
+        self.is_client_gone.store(true, Relaxed);
+    }
+
+    pub(super) fn is_client_gone(&self) -> bool {
+        self.is_client_gone.load(Relaxed)
+    }
+
+    pub(super) fn has_pending_uploads(&self) -> bool {
+        self.uploads.load(Relaxed) > 0
+    }
+
+    /// Completes when no [`PendingUpload`] is left. Only one task may wait for this.
+    pub(super) async fn uploads_ended(&self) {
+        while self.has_pending_uploads() {
+            self.no_uploads.notified().await;
+        }
     }
 
     /// Records that the connection has been upgraded to another protocol.
@@ -416,6 +446,27 @@ impl Drop for InFlight {
         if self.0.in_flight.fetch_sub(1, Relaxed) == 1 {
             self.0.head_since.store(0, Relaxed);
             self.0.waiting_since.store(self.0.now(), Relaxed);
+        }
+    }
+}
+
+/// Guard for a request with a body, which may outlast its client.
+///
+/// The connection's task waits for it. So the request still counts against the limits on
+/// connections, and a drain waits for it too.
+pub(super) struct PendingUpload(Arc<Activity>);
+
+impl PendingUpload {
+    pub(super) fn begin(activity: &Arc<Activity>) -> Self {
+        activity.uploads.fetch_add(1, Relaxed);
+        Self(Arc::clone(activity))
+    }
+}
+
+impl Drop for PendingUpload {
+    fn drop(&mut self) {
+        if self.0.uploads.fetch_sub(1, Relaxed) == 1 {
+            self.0.no_uploads.notify_one();
         }
     }
 }

@@ -21,7 +21,7 @@ use hyper::upgrade::OnUpgrade;
 use tracing::debug;
 
 use super::access::{AccessRequest, Grant};
-use super::activity::InFlight;
+use super::activity::{InFlight, PendingUpload};
 use super::admission::{Permit, Refusal, admit, count_for_client};
 use super::deadline::Deadline;
 use super::http1::refusal::is_hyper_error_status;
@@ -55,6 +55,7 @@ pub(super) async fn exchange(
 ) -> Result<Response<ResponseBody>, Infallible> {
     let has_body = !body.is_end_stream();
     let (client, in_flight, mut record) = begin(client, &mut head, has_body);
+    let _upload = has_body.then(|| PendingUpload::begin(&client.activity));
     let version = head.version;
     let is_grpc = has_body && version >= Version::HTTP_2 && headers::is_grpc(&head.headers);
     let mut stall = client.forwarder.timeouts.stall;
@@ -69,7 +70,9 @@ pub(super) async fn exchange(
     if is_hyper_error_status(response.status()) && response.body().is_end() {
         client.activity.mark_ambiguous_response();
     }
-    record.set_status(response.status().as_u16());
+    if !client.activity.is_client_gone() {
+        record.set_status(response.status().as_u16());
+    }
     if is_grpc {
         grpc::translate_refusal(&mut response);
     }
@@ -513,12 +516,19 @@ async fn to_upstream(
     let upstreams = &client.forwarder.upstreams;
     let mut deadline = policy.exchange_timeout.map(Deadline::new);
     let (upstream_response, cookie) = {
+        let progress = outgoing.progress.clone();
         let mut sending = pin!(upstreams.send(upstream, &client.connection, outgoing, servers));
-        poll_fn(|cx| match (sending.as_mut().poll(cx), &mut deadline) {
-            (Poll::Pending, Some(deadline)) => {
-                Poll::Ready(Err(Upstreams::overdue(upstream, ready!(deadline.poll(cx)))))
+        poll_fn(|cx| {
+            if client.activity.is_client_gone() {
+                // Without a body to deliver, nothing keeps the request going.
+                progress.as_ref().ok_or(ForwardError::ClientGone)?.abandon()?;
             }
-            (polled, _) => polled,
+            match (sending.as_mut().poll(cx), &mut deadline) {
+                (Poll::Pending, Some(deadline)) => {
+                    Poll::Ready(Err(Upstreams::overdue(upstream, ready!(deadline.poll(cx)))))
+                }
+                (polled, _) => polled,
+            }
         })
         .await?
     };

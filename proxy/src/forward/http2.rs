@@ -19,6 +19,7 @@ mod shared_io;
 mod tests;
 mod tracker;
 mod unsent;
+mod window;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -29,6 +30,7 @@ use bytes::Bytes;
 use h2::server::{Builder, Connection, Handshake};
 use tokio::io::AsyncWrite;
 
+use super::activity::PendingUpload;
 use super::drive::ServeError;
 use super::metered::{Metered, poll_first_bytes};
 use super::priority::SendOrder;
@@ -38,18 +40,14 @@ use crate::http::http2::{DATA_FRAME_BUDGET, KeepAlive};
 use crate::http::http2_frames as frames;
 use crate::pace::MIN_CHUNK;
 use crate::peers::transport::Transport;
+use crate::uploads::{Grant, STREAM_WINDOW};
 use request::NewStream;
 use shared_io::SharedIo;
 use unsent::UnsentLimit;
+use window::ReceiveWindow;
 
 /// Starts the streams of all connections of a worker.
 pub(super) type StreamPacer = pacer::Pacer<NewStream>;
-
-/// The most request body bytes that a client may send before the upstream has consumed them.
-const MAX_STREAM_WINDOW: u32 = 1 << 20;
-
-/// The same limit for all requests of one connection together, unless uploads are waiting.
-const CONNECTION_WINDOW: u32 = 2 << 20;
 
 /// How many bytes are buffered per stream at most, for a fast client.
 const MAX_SEND_BUFFER: usize = 128 * 1024;
@@ -68,9 +66,8 @@ pub(super) fn builder(limits: &Limits) -> Builder {
     builder
         .max_concurrent_streams(limits.http2_streams)
         .max_header_list_size(u32::try_from(limits.header_bytes).unwrap_or(u32::MAX))
-        .initial_window_size(MAX_STREAM_WINDOW)
+        .initial_window_size(STREAM_WINDOW)
         .data_frame_budget(DATA_FRAME_BUDGET)
-        .initial_connection_window_size(CONNECTION_WINDOW)
         .max_frame_size(frames::MAX_FRAME_SIZE)
         .max_send_buffer_size(MAX_SEND_BUFFER)
         .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
@@ -86,6 +83,7 @@ pub(super) struct Http2 {
     closing: bool,
     order: SendOrder,
     unsent: UnsentLimit,
+    window: ReceiveWindow,
 }
 
 enum State {
@@ -114,6 +112,7 @@ impl Http2 {
             closing: false,
             order: SendOrder::default(),
             unsent: UnsentLimit::default(),
+            window: ReceiveWindow::new(Grant::new()),
         }
     }
 
@@ -185,12 +184,19 @@ impl Http2 {
                         return Poll::Ready(Err(ServeError::PingTimeout));
                     }
                     let receiver = self.io.receiver();
+                    let storage = &self.client.forwarder.upload_spools;
+                    // A smaller window must apply before h2 returns the credit for what was read.
+                    if let Some(size) = self.window.poll_resize(cx, &self.io, storage) {
+                        connection.set_target_window_size(size);
+                    }
                     while let Poll::Ready(accepted) = connection.poll_accept(cx) {
                         let Some(accepted) = accepted else { return Poll::Ready(Ok(())) };
                         let (request, reply) = accepted?;
                         let (head, data) = exchange::split(request);
-                        let body =
-                            (!data.is_end_stream()).then(|| receiver.body(data, &head.headers));
+                        let body = (!data.is_end_stream()).then(|| {
+                            let guard = PendingUpload::begin(&self.client.activity);
+                            (receiver.body(data, &head.headers), guard)
+                        });
                         let client = Rc::clone(&self.client);
                         self.client.forwarder.streams.spawn(NewStream {
                             client,
@@ -201,7 +207,10 @@ impl Http2 {
                         });
                     }
                     self.client.activity.set_has_streams(connection.has_streams());
-                    ready!(receiver.poll_update(|size| connection.set_target_window_size(size)));
+                    if let Some(size) = self.window.poll_resize(cx, &self.io, storage) {
+                        connection.set_target_window_size(size);
+                    }
+                    ready!(receiver.poll_join());
                 }
                 State::Hibernating => {
                     if !self.closing {
@@ -212,7 +221,8 @@ impl Http2 {
                         }
                         self.io.inner().unread(first);
                     }
-                    let connection = replay::resume(&self.client.forwarder.http2, &self.io);
+                    let connection =
+                        replay::resume(&self.client.forwarder.http2, &self.io, self.window.target);
                     self.serve(connection.ok_or(ServeError::ResumeFailed)?);
                 }
                 State::Closed => {
@@ -225,11 +235,20 @@ impl Http2 {
     }
 }
 
+impl Drop for Http2 {
+    fn drop(&mut self) {
+        self.window.close(&self.io);
+    }
+}
+
 impl Future for Http2 {
     type Output = Result<(), ServeError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let polled = self.poll_state(cx);
+        let mut polled = self.poll_state(cx);
+        if polled.is_pending() && self.io.release_end() {
+            polled = self.poll_state(cx);
+        }
         match self.send(cx) {
             Err(error) if polled.is_pending() => Poll::Ready(Err(error.into())),
             _ => polled,

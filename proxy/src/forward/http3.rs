@@ -160,6 +160,10 @@ async fn accept(shared: &Rc<Shared>, closing: &Notify, drain: &Shutdown) -> Resu
                         if reason == ConnectionError::TimedOut && !requests.is_empty() {
                             shared.client.record_cut(Cut::Ping);
                         }
+                        if quic.has_client_left() {
+                            // Complete uploads are still delivered. Other requests end at once.
+                            while requests.join_next().await.is_some() {}
+                        }
                         return shared.outcome(reason);
                     }
                 };

@@ -374,19 +374,32 @@ impl Metered {
         read
     }
 
-    /// Fails if an HTTP/1 client has left during its request, which cancels that. hyper's own check
-    /// would allocate a buffer for each request. Like it, this stops at a pipelined request.
+    /// Fails if an HTTP/1 client has left during its request, which cancels that. A request with a
+    /// body is delivered first. hyper's own check would allocate a buffer for each request. Like
+    /// it, this stops at a pipelined request.
     fn check_connected(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        if matches!(self.inspection, Inspection::Http1(_))
+        if !matches!(self.inspection, Inspection::Http1(_)) {
+            return Ok(());
+        }
+        if !self.activity.is_client_gone()
             && self.activity.is_answering_last_request()
             && self.unread.is_empty()
             && self.refused.is_none()
-            && let Poll::Ready(next) = poll_first_bytes(self, cx)?
         {
-            if next.is_empty() {
-                return Err(io::ErrorKind::UnexpectedEof.into());
+            match poll_first_bytes(self, cx) {
+                Poll::Pending => {}
+                Poll::Ready(Ok(next)) if !next.is_empty() => self.unread(next),
+                Poll::Ready(Err(error)) if !self.activity.has_pending_uploads() => {
+                    return Err(error);
+                }
+                Poll::Ready(_) => {
+                    self.activity.mark_client_gone();
+                    cx.waker().wake_by_ref();
+                }
             }
-            self.unread(next);
+        }
+        if self.activity.is_client_gone() && !self.activity.has_pending_uploads() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
         }
         Ok(())
     }
@@ -482,6 +495,10 @@ impl AsyncWrite for Metered {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if self.activity.is_client_gone() {
+            // A failed write would make hyper drop the request that is being delivered.
+            return Poll::Ready(Ok(slices.iter().map(|slice| slice.len()).sum()));
+        }
         if !self.released.is_empty() {
             ready!(self.poll_write_released(cx))?;
         }

@@ -1,5 +1,6 @@
 //! Request and response handling shared by HTTP/2 and HTTP/3 streams.
 
+use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -11,8 +12,9 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::oneshot;
 
+use super::activity::Activity;
 use super::response_body::ResponseBody;
-use crate::http::body::{BodyError, ClientBody};
+use crate::http::body::{BodyError, ClientBody, StreamBody};
 use crate::http::headers;
 pub(super) use crate::http::headers::content_length;
 
@@ -25,7 +27,7 @@ impl Continue {
     /// signal fires when the body is first polled. The body fails if it has more than
     /// `max_trailers` trailers.
     pub(super) fn wrap(
-        body: impl Body<Data = Bytes, Error = BodyError> + Unpin + 'static,
+        body: impl StreamBody + 'static,
         headers: &HeaderMap,
         max_trailers: usize,
     ) -> (ClientBody, Self) {
@@ -104,6 +106,23 @@ impl<B: Body<Data = Bytes, Error = BodyError> + Unpin> Body for CheckedBody<B> {
             None => self.body.size_hint(),
         }
     }
+}
+
+impl<B: StreamBody> StreamBody for CheckedBody<B> {
+    fn has_arrived(&mut self) -> bool {
+        self.body.has_arrived()
+    }
+}
+
+/// Continues the `exchange` of a request with a body, after its client has closed the connection.
+pub(super) async fn finish_abandoned(
+    exchange: impl Future<Output = Result<Response<ResponseBody>, Infallible>>,
+    activity: &Activity,
+) {
+    activity.mark_client_gone();
+    let Ok(response) = exchange.await;
+    // Reading a short response returns its upstream connection to the pool.
+    response.into_body().prefetch().await;
 }
 
 /// Splits a response into its final head and its body, if it has one. `is_head` is whether the

@@ -9,7 +9,9 @@ mod request;
 mod stall;
 
 pub(crate) use backlog::{Backlog, SendBuffer};
-pub(crate) use client::{ClientBody, DISCARD_IDLE_TIMEOUT, MAX_DISCARD_TIME, StoredBody};
+pub(crate) use client::{
+    ClientBody, DISCARD_IDLE_TIMEOUT, MAX_DISCARD_TIME, StoredBody, StreamBody,
+};
 pub(crate) use gate::ContinueGate;
 pub(crate) use request::{Progress, RequestBody};
 pub(crate) use stall::StallTimer;

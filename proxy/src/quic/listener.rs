@@ -23,10 +23,10 @@ use super::ids::{self, IdGenerator};
 use super::port::Port;
 use super::socket::{Datagram, Registration, Socket};
 use super::transport::Transport;
-use super::window::{CONNECTION_WINDOW, STREAM_WINDOW};
 use crate::config::{Limits, Timeouts};
 use crate::metrics::{Metrics, QuicEvent};
 use crate::throttle::Throttle;
+use crate::uploads::{BASE_WINDOW, STREAM_WINDOW};
 
 /// The number of messages per read, and the size of each. The kernel may coalesce several datagrams
 /// from one client into a message (GRO).
@@ -71,7 +71,7 @@ pub(crate) fn transport_settings(limits: &Limits, timeouts: &Timeouts) -> Arc<Tr
             (timeouts.idle + IDLE_MARGIN).try_into().unwrap_or_else(|_| VarInt::MAX.into()),
         ))
         .stream_receive_window(STREAM_WINDOW.into())
-        .receive_window(CONNECTION_WINDOW.into())
+        .receive_window(BASE_WINDOW.into())
         .send_window(SEND_WINDOW)
         .crypto_buffer_size(CRYPTO_BUFFER_SIZE)
         .datagram_receive_buffer_size(None);

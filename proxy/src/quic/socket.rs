@@ -14,7 +14,6 @@ use quinn_proto::{ConnectionId, EcnCodepoint, Transmit};
 use super::ids::IdGenerator;
 use super::port::Port;
 use super::presence::Presence;
-use super::window::WindowPool;
 use crate::metrics::{Metrics, QuicEvent};
 
 /// How many datagrams may be queued for a connection. The limit is low during the handshake, which
@@ -40,7 +39,6 @@ pub(super) struct Socket {
     pub(super) port: Arc<Port>,
     pub(super) slot: usize,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) windows: WindowPool,
     inboxes: RefCell<HashMap<ConnectionId, Rc<Inbox>>>,
     /// Scratch buffer for outgoing packets. It is never borrowed while a handshake is suspended.
     pub(super) packets: RefCell<Vec<u8>>,
@@ -52,7 +50,6 @@ impl Socket {
             port,
             slot,
             metrics,
-            windows: WindowPool::default(),
             inboxes: RefCell::default(),
             packets: RefCell::default(),
         })

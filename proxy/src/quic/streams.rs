@@ -2,16 +2,21 @@
 
 use std::cell::RefCell;
 use std::future::poll_fn;
+use std::io;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quinn_proto::{ConnectionError, Dir, ReadError, StreamId, VarInt, WriteError};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
+use super::overflow::Overflow;
 use super::transport::{NO_ERROR, Transport, WakeEvent};
-use super::window::STREAM_WINDOW;
+use crate::boxed::spawn_local;
+use crate::spool::SpoolStorage;
+use crate::uploads::STREAM_WINDOW;
 
 /// `H3_REQUEST_CANCELLED`, for a stream that is dropped before it is fully acknowledged.
 const CANCELLED: u32 = 0x10c;
@@ -23,6 +28,14 @@ pub(crate) enum StreamError {
     Cancelled,
     #[error(transparent)]
     Connection(#[from] ConnectionError),
+    #[error("the upload's temporary file can't be read: {0}")]
+    File(io::ErrorKind),
+}
+
+impl From<io::ErrorKind> for StreamError {
+    fn from(kind: io::ErrorKind) -> Self {
+        Self::File(kind)
+    }
 }
 
 /// A shared handle to an established connection.
@@ -65,7 +78,11 @@ impl Connection {
         &self,
         cx: &Context<'_>,
     ) -> Poll<Result<(SendStream, RecvStream), ConnectionError>> {
-        self.poll_accept(Dir::Bi, cx).map_ok(|id| (self.send_stream(id), self.recv_stream(id)))
+        let id = ready!(self.poll_accept(Dir::Bi, cx))?;
+        let mut transport = self.0.borrow_mut();
+        let requests = transport.connection.streams().remote_open_streams(Dir::Bi);
+        transport.change_window(|window| window.expect_requests(requests as usize));
+        Poll::Ready(Ok((self.send_stream(id), self.recv_stream(id))))
     }
 
     /// Accepts the next unidirectional stream.
@@ -89,6 +106,11 @@ impl Connection {
 
     pub(crate) fn is_open(&self) -> bool {
         self.0.borrow().close_reason.is_none()
+    }
+
+    /// Whether the client has closed the connection or vanished. Its streams can still be read.
+    pub(crate) fn has_client_left(&self) -> bool {
+        self.0.borrow().has_client_left()
     }
 
     /// Sends a `PING`, which keeps the connection alive.
@@ -119,6 +141,27 @@ impl Connection {
         })
     }
 
+    fn poll_read(
+        &self,
+        id: StreamId,
+        cx: &Context<'_>,
+    ) -> Poll<Result<Option<Bytes>, StreamError>> {
+        self.poll(WakeEvent::Read(id), cx, |transport| {
+            let mut stream = transport.connection.recv_stream(id);
+            // quinn discards a stream once its end has been read.
+            let Ok(mut chunks) = stream.read(true) else { return Some(Ok(None)) };
+            let read = chunks.next(usize::MAX);
+            if chunks.finalize().should_transmit() {
+                transport.registration.wake();
+            }
+            match read {
+                Ok(chunk) => Some(Ok(chunk.map(|chunk| chunk.bytes))),
+                Err(ReadError::Reset(_)) => Some(Err(StreamError::Cancelled)),
+                Err(ReadError::Blocked) => None,
+            }
+        })
+    }
+
     /// Returns the result of `attempt`. If there is none, registers the waker for `wake_event`.
     fn poll<T, E: From<ConnectionError>>(
         &self,
@@ -128,7 +171,10 @@ impl Connection {
     ) -> Poll<Result<T, E>> {
         let mut transport = self.0.borrow_mut();
         if let Some(reason) = &transport.close_reason {
-            return Poll::Ready(Err(reason.clone().into()));
+            let closed = Err(reason.clone().into());
+            // quinn keeps the data that has arrived, and accepts no more writes.
+            let last = if transport.has_client_left() { attempt(&mut transport) } else { None };
+            return Poll::Ready(last.unwrap_or(closed));
         }
         attempt(&mut transport).map_or_else(
             || {
@@ -144,7 +190,7 @@ impl Connection {
     }
 
     fn recv_stream(&self, id: StreamId) -> RecvStream {
-        RecvStream { connection: self.clone(), id, code: NO_ERROR, reserved: 0 }
+        RecvStream { connection: self.clone(), id, code: NO_ERROR, credit: Credit::Reserved(0) }
     }
 }
 
@@ -153,8 +199,15 @@ pub(crate) struct RecvStream {
     connection: Connection,
     id: StreamId,
     code: u32,
-    /// The credit that is reserved in the connection's window.
-    reserved: u32,
+    credit: Credit,
+}
+
+/// Why the unread data of a stream blocks no other stream.
+enum Credit {
+    /// The connection's window has this many bytes for it.
+    Reserved(usize),
+    /// It is taken from quinn as it arrives, by `task` unless the connection is closed.
+    Missing { wanted: usize, overflow: Rc<Overflow<StreamError>>, task: Option<JoinHandle<()>> },
 }
 
 impl RecvStream {
@@ -163,32 +216,71 @@ impl RecvStream {
         &mut self,
         cx: &Context<'_>,
     ) -> Poll<Result<Option<Bytes>, StreamError>> {
-        self.connection.poll(WakeEvent::Read(self.id), cx, |transport| {
-            let mut stream = transport.connection.recv_stream(self.id);
-            // quinn discards a stream once its end has been read.
-            let Ok(mut chunks) = stream.read(true) else { return Some(Ok(None)) };
-            let read = chunks.next(usize::MAX);
-            if chunks.finalize().should_transmit() {
-                transport.registration.wake();
+        if let Credit::Missing { wanted, overflow, task } = &self.credit {
+            if !(overflow.is_idle() && self.reserve(*wanted)) {
+                return overflow.poll_read(cx);
             }
-            match read {
-                Ok(chunk) => Some(Ok(chunk.map(|chunk| chunk.bytes))),
-                Err(ReadError::Reset(_)) => Some(Err(StreamError::Cancelled)),
-                Err(ReadError::Blocked) => None,
-            }
-        })
+            task.iter().for_each(JoinHandle::abort);
+            self.credit = Credit::Reserved(*wanted);
+        }
+        self.connection.poll_read(self.id, cx)
     }
 
-    /// Reserves connection credit for an upload of `length` bytes, so that it blocks no other
-    /// stream while it is not read.
-    pub(crate) fn reserve_credit(&mut self, length: Option<u64>) {
-        let transport = &mut **self.connection.0.borrow_mut();
-        let bytes = length.unwrap_or(u64::MAX).min(STREAM_WINDOW.into()) as u32;
-        self.reserved += bytes;
-        if let Some(size) = transport.window.reserve(bytes) {
-            transport.connection.set_receive_window(size.into());
-            transport.registration.wake();
+    /// Makes sure that an upload of `length` bytes blocks no other stream while it is not read.
+    pub(crate) fn begin_upload(&mut self, length: Option<u64>, storage: &Rc<SpoolStorage>) {
+        let wanted = length.unwrap_or(u64::MAX).min(STREAM_WINDOW.into()) as usize;
+        if self.reserve(wanted) {
+            self.credit = Credit::Reserved(wanted);
+            return;
         }
+        let overflow = Rc::new(Overflow::new());
+        let shared = Rc::clone(&overflow);
+        let storage = Rc::clone(storage);
+        let connection = self.connection.clone();
+        let id = self.id;
+        let task = spawn_local(async move {
+            shared.fill(&storage, |cx| connection.poll_read(id, cx)).await;
+        });
+        self.credit = Credit::Missing { wanted, overflow, task: Some(task) };
+    }
+
+    /// Records that only `length` bytes of the upload are left to read.
+    pub(crate) fn set_remaining(&mut self, length: u64) {
+        let length = length.min(STREAM_WINDOW.into()) as usize;
+        match &mut self.credit {
+            Credit::Reserved(reserved) if length < *reserved => {
+                let consumed = *reserved - length;
+                *reserved = length;
+                self.connection.0.borrow_mut().change_window(|window| window.consume(consumed));
+            }
+            Credit::Reserved(_) => {}
+            Credit::Missing { wanted, .. } => *wanted = length,
+        }
+    }
+
+    /// Whether the stream's end arrived before its connection was closed. quinn shows that only to
+    /// a reader.
+    pub(crate) fn has_arrived(&mut self) -> bool {
+        let overflow = match &self.credit {
+            Credit::Missing { overflow, .. } => Rc::clone(overflow),
+            Credit::Reserved(_) => {
+                let overflow = Rc::new(Overflow::new());
+                self.credit =
+                    Credit::Missing { wanted: 0, overflow: Rc::clone(&overflow), task: None };
+                overflow
+            }
+        };
+        let cx = Context::from_waker(Waker::noop());
+        while overflow.end().is_none()
+            && let Poll::Ready(read) = self.connection.poll_read(self.id, &cx)
+        {
+            overflow.push(read);
+        }
+        matches!(overflow.end(), Some(Ok(())))
+    }
+
+    fn reserve(&self, bytes: usize) -> bool {
+        self.connection.0.borrow_mut().change_window(|window| window.reserve(bytes))
     }
 
     /// Sets the error code of the `STOP_SENDING` that dropping the stream sends.
@@ -201,7 +293,10 @@ impl Drop for RecvStream {
     fn drop(&mut self) {
         let mut transport = self.connection.0.borrow_mut();
         transport.waiting.remove(&WakeEvent::Read(self.id));
-        transport.window.release(self.reserved);
+        match &self.credit {
+            Credit::Reserved(bytes) => transport.change_window(|window| window.release(*bytes)),
+            Credit::Missing { task, .. } => task.iter().for_each(JoinHandle::abort),
+        }
         if transport.connection.recv_stream(self.id).stop(VarInt::from_u32(self.code)).is_ok()
             || transport.is_near_stream_limit()
         {

@@ -22,6 +22,7 @@ use super::socket::{Datagram, Registration};
 use super::window::ReceiveWindow;
 use crate::boxed;
 use crate::metrics::QuicEvent;
+use crate::uploads::Grant;
 
 /// The maximum number of datagrams per system call with GSO. Their total size must be below 64 KiB.
 const MAX_SEGMENTS: usize = 32;
@@ -48,7 +49,7 @@ pub(crate) struct Transport {
     handle: ConnectionHandle,
     pub(super) connection: Connection,
     pub(super) registration: Registration,
-    pub(super) window: ReceiveWindow,
+    window: ReceiveWindow,
     pub(super) progress: ConnectionProgress,
     /// A lower bound of the stream data that quinn has not sent yet, which it does not report.
     /// Whole datagrams are subtracted from what was written.
@@ -86,7 +87,7 @@ impl Transport {
             handle,
             remote: connection.remote_address(),
             connection,
-            window: ReceiveWindow::new(registration.socket.windows.clone()),
+            window: ReceiveWindow::new(Grant::new()),
             progress: ConnectionProgress::default(),
             registration,
             timer: Box::pin(sleep(Duration::ZERO)),
@@ -185,6 +186,17 @@ impl Transport {
         }
     }
 
+    /// Applies `change` to the receive window, and passes its new size to quinn.
+    pub(super) fn change_window<T>(&mut self, change: impl FnOnce(&mut ReceiveWindow) -> T) -> T {
+        let before = self.window.size();
+        let result = change(&mut self.window);
+        if self.window.size() != before {
+            self.connection.set_receive_window(self.window.size().into());
+            self.registration.wake();
+        }
+        result
+    }
+
     /// Returns the idle timeout that the client has announced, if it has one.
     pub(super) fn client_idle_timeout(&self) -> Option<Duration> {
         // quinn exposes transport parameters only in their wire format.
@@ -223,6 +235,12 @@ impl Transport {
     pub(super) fn take_ids_if_draining(&mut self) -> Option<(Registration, Instant)> {
         let until = self.connection.poll_timeout().filter(|_| self.is_closed_by_client())?;
         Some((self.registration.take_ids(), until))
+    }
+
+    /// Whether the client has closed the connection or vanished, without violating the protocol.
+    pub(super) fn has_client_left(&self) -> bool {
+        use ConnectionError::{Reset, TimedOut};
+        self.is_closed_by_client() || matches!(self.close_reason, Some(Reset | TimedOut))
     }
 
     fn is_closed_by_client(&self) -> bool {

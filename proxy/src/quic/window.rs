@@ -1,92 +1,109 @@
 //! Sizes the receive window of a connection, so that uploads leave credit for other requests.
 //!
 //! Unlike in HTTP/2, request heads need flow control credit. An upload that the upstream doesn't
-//! read holds a whole stream window of it, and quinn can't shrink the window of a single stream. So
-//! the connection's window grows with the number of concurrent uploads.
+//! read holds a whole stream window of it, and quinn neither shows that nor can shrink the window
+//! of a single stream. So each upload reserves its window in advance. See [`crate::uploads`].
 
-use std::cell::Cell;
-use std::rc::Rc;
+use crate::uploads::{BASE_WINDOW, Grant};
 
-use crate::pace::max_window_growth;
+/// The credit that uploads leave for each concurrent request's head, and for all heads at least.
+const HEAD_CREDIT: usize = 2 << 10;
+const MIN_HEADROOM: usize = 16 << 10;
 
-/// The window of each stream.
-pub(super) const STREAM_WINDOW: u32 = 1 << 20;
-
-/// The initial window of a connection.
-pub(super) const CONNECTION_WINDOW: u32 = 2 << 20;
-
-/// The credit that uploads leave for other streams.
-const HEADROOM: u64 = 256 << 10;
-
-/// The total growth of the windows of one socket's connections.
-#[derive(Clone, Default)]
-pub(super) struct WindowPool(Rc<Cell<u32>>);
-
-/// The receive window of one connection. It never shrinks, because credit can't be revoked.
+/// The receive window of one connection.
 pub(super) struct ReceiveWindow {
-    pool: WindowPool,
-    size: u32,
-    reserved: u64,
+    grant: Grant,
+    reserved: usize,
+    headroom: usize,
 }
 
 impl ReceiveWindow {
-    pub(super) fn new(pool: WindowPool) -> Self {
-        Self { pool, size: CONNECTION_WINDOW, reserved: 0 }
+    pub(super) fn new(grant: Grant) -> Self {
+        Self { grant, reserved: 0, headroom: MIN_HEADROOM }
     }
 
-    /// Reserves credit for an upload. Returns the new size if the window has grown.
-    pub(super) fn reserve(&mut self, bytes: u32) -> Option<u32> {
-        self.reserved += u64::from(bytes);
-        // quinn withholds free credit until it amounts to an eighth of the window.
-        let needed = (self.reserved + HEADROOM) * 8 / 7;
-        let others = self.pool.0.get() - (self.size - CONNECTION_WINDOW);
-        let max = CONNECTION_WINDOW + max_window_growth(others as usize) as u32;
-        let growth = (needed.min(max.into()) as u32).saturating_sub(self.size);
-        self.pool.0.update(|total| total + growth);
-        self.size += growth;
-        (growth > 0).then_some(self.size)
+    pub(super) fn size(&self) -> u32 {
+        (self.base() + self.grant.size()) as u32
     }
 
-    /// Ends a reservation.
-    pub(super) fn release(&mut self, bytes: u32) {
-        self.reserved -= u64::from(bytes);
+    /// Makes room for the heads of this many concurrent requests, whatever the budget has left.
+    pub(super) fn expect_requests(&mut self, count: usize) {
+        self.headroom = self.headroom.max(count * HEAD_CREDIT);
+    }
+
+    /// Reserves credit for an upload. Returns false if the window can't grow enough.
+    pub(super) fn reserve(&mut self, bytes: usize) -> bool {
+        let growth = self.growth_for(self.reserved + bytes);
+        let before = self.grant.size();
+        self.grant.grow_to(growth);
+        let fits = growth <= self.grant.size();
+        if fits {
+            self.reserved += bytes;
+        } else {
+            self.grant.set(before);
+        }
+        fits
+    }
+
+    /// Ends the reservation of bytes that were read. Their credit need not be returned, so the
+    /// window can shrink.
+    pub(super) fn consume(&mut self, bytes: usize) {
+        self.reserved -= bytes;
+        let spare = self.grant.size().saturating_sub(self.growth_for(self.reserved));
+        if spare > 0 && self.grant.is_scarce() {
+            self.grant.set(self.grant.size() - spare.min(bytes));
+        }
+    }
+
+    /// Ends the reservation of bytes that were not read. The client keeps their credit.
+    pub(super) fn release(&mut self, bytes: usize) {
+        self.reserved -= bytes;
+    }
+
+    /// Returns the part of the window that needs no grant.
+    fn base(&self) -> usize {
+        window_for(self.headroom).max(BASE_WINDOW as usize)
+    }
+
+    fn growth_for(&self, reserved: usize) -> usize {
+        window_for(reserved + self.headroom).saturating_sub(self.base())
     }
 }
 
-impl Drop for ReceiveWindow {
-    fn drop(&mut self) {
-        self.pool.0.update(|total| total - (self.size - CONNECTION_WINDOW));
-    }
+/// quinn withholds free credit until it amounts to an eighth of the window.
+fn window_for(credit: usize) -> usize {
+    credit * 8 / 7
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::uploads::Budget;
 
-    fn with_uploads(pool: &WindowPool, count: usize) -> ReceiveWindow {
-        let mut window = ReceiveWindow::new(pool.clone());
-        for _ in 0..count {
-            window.reserve(STREAM_WINDOW);
-        }
-        window
-    }
+    const MIB: usize = 1 << 20;
 
     #[test]
-    fn consecutive_uploads_do_not_grow_the_window() {
-        let mut window = ReceiveWindow::new(WindowPool::default());
+    fn consecutive_uploads_share_a_window_that_shrinks_if_the_budget_is_scarce() {
+        let budget = Budget::leak(16 * MIB);
+        let mut window = ReceiveWindow::new(Grant::from_budget(budget));
         for _ in 0..10 {
-            assert_eq!(window.reserve(STREAM_WINDOW), None);
-            window.release(STREAM_WINDOW);
+            assert!(window.reserve(MIB));
+            window.consume(MIB);
+            assert_eq!(window.size() >> 10, 1188);
         }
+        let mut others = Grant::from_budget(budget);
+        others.set(16 * MIB);
+        assert!(window.reserve(MIB));
+        window.consume(MIB);
+        assert_eq!(window.size() >> 10, 164);
+        assert!(!window.reserve(MIB));
     }
 
     #[test]
-    fn growth_is_limited_per_connection_and_per_socket() {
-        let pool = WindowPool::default();
-        let windows: Vec<_> = (0..10).map(|_| with_uploads(&pool, 200)).collect();
-        let growth: Vec<_> = windows.iter().map(|it| (it.size - CONNECTION_WINDOW) >> 20).collect();
-        assert_eq!(growth, [150, 75, 37, 18, 9, 4, 2, 1, 0, 0]);
-        drop(windows);
-        assert_eq!(with_uploads(&pool, 128).size >> 20, 146);
+    fn reservations_leave_credit_for_heads() {
+        let mut window = ReceiveWindow::new(Grant::from_budget(Budget::leak(16 * MIB)));
+        window.expect_requests(128);
+        assert_eq!((window.size() >> 10, window.grant.size()), (292, 0));
+        assert_eq!((0..128).filter(|_| window.reserve(MIB)).count(), 7);
     }
 }

@@ -44,6 +44,11 @@ impl Quota {
         Self { used: Arc::clone(&self.used), limit: self.limit / 2 }
     }
 
+    /// Returns a quota that is always exhausted.
+    pub(super) fn none(&self) -> Self {
+        Self { used: Arc::clone(&self.used), limit: 0 }
+    }
+
     /// Returns an empty reservation.
     pub(super) fn reservation(&self) -> Reservation {
         Reservation { quota: self.clone(), size: 0 }

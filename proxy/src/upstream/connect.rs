@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::io;
 use std::pin::{Pin, pin};
 use std::rc::{Rc, Weak};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use http::{Request, Response};
@@ -35,6 +35,7 @@ use crate::pause;
 use crate::peers::connection::ClientConnection;
 use crate::peers::postgres;
 use crate::peers::proxy_protocol::local_header;
+use crate::throttle::Throttle;
 
 /// The age from which a connection gets no further requests, as in nginx. Otherwise a busy one
 /// would never move to a new server behind a load balancer.
@@ -332,6 +333,19 @@ impl Connection {
                 stream.is_open = true;
                 Box::pin(stream.sender.send(request)).await.map(Box::new)
             }
+        }
+    }
+
+    /// Gives up on the response to a delivered request. An HTTP/1 connection is closed without a
+    /// reset, after which the server might not read the request. HTTP/2 has no such close.
+    pub(super) fn close_unanswered(mut self) {
+        // Each such close keeps a port in `TIME_WAIT` for a minute, so this uses at most 7,000.
+        static CLOSES: LazyLock<Throttle> =
+            LazyLock::new(|| Throttle::with_burst(1000, Duration::from_millis(10)));
+        if let Sender::Http1(sender) = &mut self.sender
+            && CLOSES.admit().is_some()
+        {
+            sender.close();
         }
     }
 

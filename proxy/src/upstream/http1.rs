@@ -200,6 +200,13 @@ impl Http1 {
         self.shared.borrow().tracker.end();
     }
 
+    /// Closes the connection without a reset, although no response has arrived.
+    pub(super) fn close(&mut self) {
+        self.request_done();
+        self.reclaim();
+        self.shared.borrow_mut().close();
+    }
+
     async fn send_with_hyper(
         &mut self,
         mut request: Box<Request<RequestBody>>,

@@ -77,7 +77,7 @@ impl Http2Sender {
         let (stream_window, permit) = stream_window(state.map_or(Duration::ZERO, |it| it.rtt));
         // Stalled streams can't use this up, so they don't hold up the others.
         let connection_window = (sharing::MAX_STREAMS + 1) * stream_window;
-        let receiver = Receiver::new(stream_window, connection_window);
+        let receiver = Receiver::new(stream_window);
         let tracker = ExchangeTracker::default();
         let stream = Resettable::new(stream, tracker.clone());
         let (sender, mut connection) = Builder::new()
@@ -112,7 +112,7 @@ impl Http2Sender {
             if Pin::new(&mut connection).poll(cx)?.is_ready() {
                 return Poll::Ready(Ok(()));
             }
-            ready!(receiver.poll_update(|size| connection.set_target_window_size(size)));
+            ready!(receiver.poll_join());
             // Yield, so that new responses register their bodies.
             cx.waker().wake_by_ref();
             Poll::Pending

@@ -193,6 +193,12 @@ pub(super) async fn send(
             let notes = [Some(stage), frame.as_deref(), lost];
             return Err(failed(classify_error(error.error, notes, body_failure), outcome, again));
         }
+        Err(failure @ ForwardError::ClientGone) => {
+            if progress.is_some_and(Progress::is_delivered) {
+                connection.close_unanswered();
+            }
+            return Err(failed(failure, Outcome::Fatal, None));
+        }
         Err(failure) => {
             connection.retire();
             return Err(failed(failure, Outcome::Fatal, None));
@@ -207,6 +213,13 @@ pub(super) async fn send(
     }
     if let Some(attempt) = &attempt {
         attempt.answered(response.status().as_u16());
+    }
+    if let Some(progress) = progress
+        && progress.is_abandoned()
+        && !refuses_body(&response)
+    {
+        // Nobody will read the response. If it is early, dropping it would end the upload.
+        Box::pin(progress.await_reading()).await;
     }
     if credentials.is_some() || response.status() == StatusCode::UNAUTHORIZED {
         pool.record_response(&connection, client, credentials, &response);
@@ -293,7 +306,8 @@ fn copy_head(request: &Request<RequestBody>) -> Box<Request<RequestBody>> {
 }
 
 /// Waits for the response head. The timeout restarts whenever the request body makes progress, and
-/// does not apply while the proxy is waiting for the client.
+/// does not apply while the proxy is waiting for the client. If the client has left, this waits
+/// only until the upstream has the request, and then fails with [`ForwardError::ClientGone`].
 fn await_response<F: Future>(
     mut timer: Pin<&mut Sleep>,
     limit: Duration,
@@ -301,9 +315,16 @@ fn await_response<F: Future>(
     mut response: Pin<&mut F>,
 ) -> impl Future<Output = Result<F::Output, ForwardError>> {
     timer.as_mut().reset(Instant::now() + limit);
+    let mut reading = None;
     poll_fn(move |cx| {
         if let Poll::Ready(response) = response.as_mut().poll(cx) {
             return Poll::Ready(Ok(response));
+        }
+        if let Some(progress) = progress.filter(|it| it.is_abandoned()) {
+            let reading = reading.get_or_insert_with(|| Box::pin(progress.await_reading()));
+            if reading.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(Err(ForwardError::ClientGone));
+            }
         }
         loop {
             ready!(timer.as_mut().poll(cx));
@@ -311,6 +332,10 @@ fn await_response<F: Future>(
             match progress.map(Progress::last_progress) {
                 Some(None) => timer.as_mut().reset(now + limit),
                 Some(Some(last)) if last + limit > now => timer.as_mut().reset(last + limit),
+                // The upstream's time to read an abandoned request may be longer than `limit`.
+                _ if reading.is_some() && progress.is_some_and(Progress::is_delivered) => {
+                    return Poll::Ready(Err(ForwardError::ClientGone));
+                }
                 _ => return Poll::Ready(Err(ForwardError::ResponseTimeout(limit))),
             }
         }

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
+mod abandoned_uploads;
 mod access_control;
 mod access_log;
 mod addresses;

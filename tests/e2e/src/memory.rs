@@ -11,13 +11,24 @@ use std::os::unix::fs::FileExt;
 ///
 /// If there is no such process.
 pub fn resident_kib(pid: i32) -> u64 {
+    status_kib(pid, "VmRSS:")
+}
+
+/// The most resident memory that a process has had, in KiB (`VmHWM`).
+///
+/// # Panics
+///
+/// If there is no such process.
+pub fn peak_resident_kib(pid: i32) -> u64 {
+    status_kib(pid, "VmHWM:")
+}
+
+fn status_kib(pid: i32, name: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a running process");
     status
         .lines()
-        .find_map(|line| {
-            line.strip_prefix("VmRSS:")?.trim().strip_suffix(" kB")?.trim().parse().ok()
-        })
-        .expect("VmRSS")
+        .find_map(|line| line.strip_prefix(name)?.trim().strip_suffix(" kB")?.trim().parse().ok())
+        .expect(name)
 }
 
 /// Counts how often `needle` occurs in the readable memory of a process, which is what a core dump

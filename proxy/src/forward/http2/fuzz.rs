@@ -196,7 +196,7 @@ impl Server {
                 }
             }
         });
-        if self.io.receiver().poll_update(drop).is_ready() {
+        if self.io.receiver().poll_join().is_ready() {
             cx.waker().wake_by_ref();
         }
         Poll::Pending
@@ -206,7 +206,7 @@ impl Server {
         let is_idle = self.connection.as_ref().is_some_and(|connection| !connection.has_streams());
         if is_idle && self.io.prepare_hibernation() {
             self.connection = None;
-            self.connection = replay::resume(&self.builder, &self.io);
+            self.connection = replay::resume(&self.builder, &self.io, crate::uploads::BASE_WINDOW);
             assert!(self.connection.is_some(), "the connection can't be resumed");
         }
     }

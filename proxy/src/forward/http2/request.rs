@@ -14,11 +14,11 @@ use hyper::body::{Body, Frame, SizeHint};
 
 use super::pacer::Start;
 use super::shared_io::WeakIo;
-use crate::forward::activity::InFlight;
+use crate::forward::activity::{InFlight, PendingUpload};
 use crate::forward::priority::{Priority, ScheduledBody, SendOrder};
-use crate::forward::stream::{Continue, split};
+use crate::forward::stream::{Continue, finish_abandoned, split};
 use crate::forward::{Client, exchange};
-use crate::http::body::{BodyError, ClientBody, StallTimer};
+use crate::http::body::{BodyError, ClientBody, StallTimer, StreamBody};
 use crate::http::headers;
 use crate::http::http2::{BodyWriter, RecvBody};
 use crate::metrics::Cut;
@@ -26,7 +26,7 @@ use crate::metrics::Cut;
 /// A stream that h2 has accepted.
 pub(in crate::forward) struct NewStream {
     pub(super) client: Rc<Client>,
-    pub(super) request: (Box<Parts>, Option<RecvBody>),
+    pub(super) request: (Box<Parts>, Option<(RecvBody, PendingUpload)>),
     pub(super) reply: SendResponse<Bytes>,
     pub(super) io: WeakIo,
     pub(super) order: SendOrder,
@@ -40,17 +40,26 @@ impl Start for NewStream {
 
 async fn serve(
     client: Rc<Client>,
-    (mut head, data): (Box<Parts>, Option<RecvBody>),
+    (mut head, upload): (Box<Parts>, Option<(RecvBody, PendingUpload)>),
     mut reply: SendResponse<Bytes>,
     io: WeakIo,
     order: SendOrder,
 ) -> Result<(), h2::Error> {
+    let (data, pending_upload) = upload.unzip();
+    // h2 reports a closed connection as an I/O error, unlike a reset or a protocol violation.
+    let is_abandoned = |error: &h2::Error| {
+        pending_upload.is_some() && error.is_io() && client.activity.abuse().is_none()
+    };
     // A request and its reset often arrive together, and a closing connection still yields the
     // requests that it has read. Don't forward those.
-    if let Poll::Ready(reset) = poll_fn(|cx| Poll::Ready(reply.poll_reset(cx))).await {
-        exchange::cancelled(client, &mut head);
-        return Err(reset?.into());
-    }
+    let closed = match poll_fn(|cx| Poll::Ready(reply.poll_reset(cx))).await {
+        Poll::Pending => None,
+        Poll::Ready(Err(error)) if is_abandoned(&error) => Some(error),
+        Poll::Ready(reset) => {
+            exchange::cancelled(client, &mut head);
+            return Err(reset?.into());
+        }
+    };
     let mut stall = StallTimer::new(client.forwarder.stream_stall);
     let is_head = head.method == Method::HEAD;
     headers::trim_values(&mut head.headers);
@@ -65,20 +74,33 @@ async fn serve(
     let response = {
         let mut exchange = pin!(exchange::exchange(Rc::clone(&client), (head, body)));
         let mut is_first = true;
-        poll_fn(|cx| {
-            if let Poll::Ready(Ok(response)) = exchange.as_mut().poll(cx) {
-                return Poll::Ready(Ok(response));
+        let answered = if let Some(error) = closed {
+            Err(error)
+        } else {
+            poll_fn(|cx| {
+                if let Poll::Ready(Ok(response)) = exchange.as_mut().poll(cx) {
+                    return Poll::Ready(Ok(response));
+                }
+                if let Poll::Ready(interim) = send_continue.poll_due(cx) {
+                    reply.send_informational(interim)?;
+                }
+                if std::mem::take(&mut is_first) {
+                    // The check above has already registered the waker for a reset.
+                    return Poll::Pending;
+                }
+                Poll::Ready(Err(h2::Error::from(ready!(reply.poll_reset(cx))?)))
+            })
+            .await
+        };
+        match answered {
+            Ok(response) => response,
+            Err(error) => {
+                if is_abandoned(&error) {
+                    Box::pin(finish_abandoned(exchange, &client.activity)).await;
+                }
+                return Err(error);
             }
-            if let Poll::Ready(interim) = send_continue.poll_due(cx) {
-                reply.send_informational(interim)?;
-            }
-            if std::mem::take(&mut is_first) {
-                // The check above has already registered the waker for a reset.
-                return Poll::Pending;
-            }
-            Poll::Ready(Err(h2::Error::from(ready!(reply.poll_reset(cx))?)))
-        })
-        .await?
+        }
     };
     let (head, body) = split(response, is_head);
     let id = reply.stream_id().as_u32();
@@ -115,6 +137,12 @@ struct Upload {
     data: RecvBody,
     /// Keeps the connection from being idle while the upload continues after its response.
     _in_flight: InFlight,
+}
+
+impl StreamBody for Upload {
+    fn has_arrived(&mut self) -> bool {
+        self.data.has_arrived()
+    }
 }
 
 impl Body for Upload {

@@ -10,10 +10,11 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
+use super::frames;
 use super::tracker::FrameTracker;
-use super::{CONNECTION_WINDOW, MAX_STREAM_WINDOW, frames};
 use crate::forward::metered::Metered;
 use crate::http::http2::{EarlyAck, Receiver};
+use crate::uploads::STREAM_WINDOW;
 
 /// A shared handle to a client connection, which outlives each h2 instance.
 #[derive(Clone)]
@@ -33,6 +34,15 @@ struct Inner {
     had_activity: bool,
     /// The input for h2 during a replay. Meanwhile its output is discarded.
     replay_input: Option<Bytes>,
+    end: End,
+}
+
+/// The end of the input. It is held back until all requests before it are accepted, because h2
+/// discards the others.
+enum End {
+    NotReached,
+    Held(io::Result<()>),
+    Released(io::Result<()>),
 }
 
 impl SharedIo {
@@ -41,11 +51,12 @@ impl SharedIo {
         Self(Rc::new(RefCell::new(Inner {
             io,
             tracker,
-            receiver: Receiver::new(MAX_STREAM_WINDOW, CONNECTION_WINDOW),
+            receiver: Receiver::new(STREAM_WINDOW),
             early_ack: EarlyAck::new(frames::PREFACE.len()),
             is_drained: false,
             had_activity: false,
             replay_input: None,
+            end: End::NotReached,
         })))
     }
 
@@ -75,6 +86,15 @@ impl SharedIo {
     /// Whether the client has sent anything since the last call.
     pub(super) fn take_activity(&self) -> bool {
         std::mem::take(&mut self.0.borrow_mut().had_activity)
+    }
+
+    /// Lets h2 read the end of the input. Returns whether that was held back, so that h2 must be
+    /// polled again.
+    pub(super) fn release_end(&self) -> bool {
+        let end = &mut self.0.borrow_mut().end;
+        let End::Held(result) = end else { return false };
+        *end = End::Released(std::mem::replace(result, Ok(())));
+        true
     }
 
     /// Detaches h2 from the client, and feeds it `replay_input` instead.
@@ -120,7 +140,13 @@ impl AsyncRead for SharedIo {
             inner.is_drained = false;
             return Poll::Pending;
         }
-        inner.early_ack.poll_read(buffer, |buffer| {
+        match &mut inner.end {
+            End::NotReached => {}
+            End::Held(_) => return Poll::Pending,
+            End::Released(result) => return Poll::Ready(std::mem::replace(result, Ok(()))),
+        }
+        let space = buffer.remaining();
+        let result = ready!(inner.early_ack.poll_read(buffer, |buffer| {
             let before = buffer.filled().len();
             let read = Pin::new(&mut inner.io).poll_read(cx, buffer);
             inner.is_drained = read.is_pending();
@@ -131,7 +157,14 @@ impl AsyncRead for SharedIo {
                 inner.io.activity().record_credit();
             }
             read
-        })
+        }));
+        let is_end = result.is_err() || (space > 0 && buffer.remaining() == space);
+        // The last requests of a flood are not served.
+        if is_end && inner.io.activity().abuse().is_none() {
+            inner.end = End::Held(result);
+            return Poll::Pending;
+        }
+        Poll::Ready(result)
     }
 }
 

@@ -12,6 +12,7 @@ use super::frames::{self, ACK, END_HEADERS, END_STREAM, write_frame};
 use super::*;
 use crate::forward::tests::{Proxy, on_worker, read_request, upstream_with};
 use crate::peers::connection::Protocol;
+use crate::uploads::BASE_WINDOW;
 
 /// A proxy-side connection that the test can hibernate.
 struct Served(Rc<RefCell<Http2>>, Rc<RefCell<Option<std::task::Waker>>>);
@@ -122,12 +123,13 @@ fn the_stream_window_is_constant_and_survives_hibernation() {
         let (mut sender, connection) =
             builder.max_send_buffer_size(8 << 20).handshake(io).await.unwrap();
         spawn_local(connection);
-        for _ in 0..2 {
+        // At first, the connection's window is the smaller one.
+        for expected in [BASE_WINDOW, STREAM_WINDOW, STREAM_WINDOW] {
             let request = Request::put("https://page.example.org/").body(()).unwrap();
             let (response, mut upload) = sender.send_request(request, false).unwrap();
             drop(response.await.unwrap());
             upload.reserve_capacity(4 << 20);
-            assert_eq!(upload.capacity(), MAX_STREAM_WINDOW as usize);
+            assert_eq!(upload.capacity(), expected as usize);
             upload.send_data(Bytes::from(vec![0; 4 << 20]), true).unwrap();
             drop(upload);
             while !served.hibernate().await {}
@@ -141,15 +143,15 @@ fn the_receive_window_survives_hibernation() {
         let (served, io) = Served::new().await;
         let (mut sender, connection) = h2::client::handshake(io).await.unwrap();
         spawn_local(connection);
-        // Each body is too short for a window update, and together they are longer than the window.
-        for _ in 0..80 {
+        // The lengths leave the client with less credit than the initial window, and with more.
+        for len in (0..80).map(|round| 1000 + 750 * round) {
             let request = Request::put("https://page.example.org/").body(()).unwrap();
             let (response, mut send_stream) = sender.send_request(request, false).unwrap();
-            send_stream.reserve_capacity(60_000);
-            while send_stream.capacity() < 60_000 {
+            send_stream.reserve_capacity(len / 2);
+            while send_stream.capacity() < len / 2 {
                 poll_fn(|cx| send_stream.poll_capacity(cx)).await.unwrap().unwrap();
             }
-            send_stream.send_data(vec![0; 60_000].into(), true).unwrap();
+            send_stream.send_data(vec![0; len].into(), true).unwrap();
             drop((response.await.unwrap(), send_stream));
             let mut has_hibernated = false;
             for _ in 0..50 {
@@ -186,18 +188,18 @@ async fn read_frames_until(
 
 #[test]
 fn settings_are_sent_once_and_apply_before_their_acknowledgement() {
-    const POST: &[u8] = b"\x83\x87\x84\x01\x10page.example.org";
+    const POST: &[u8] = b"\x83\x87\x84\x01\x10page.example.org\x0f\x0d\x079000000";
     on_worker(async {
         let (_served, mut io) = Served::new().await;
         let data = frame(frames::DATA, 0, 1, &[0; 1 << 14]).repeat(32);
         io.write_all(&[frames::PREFACE, &frame(frames::SETTINGS, 0, 0, &[])].concat())
             .await
             .unwrap();
+        io.write_all(&frame(frames::HEADERS, END_HEADERS, 1, POST)).await.unwrap();
         let (mut kinds, _) =
             read_frames_until(&mut io, |kind, _| kind == frames::WINDOW_UPDATE).await;
         let input = [
-            &frame(frames::HEADERS, END_HEADERS, 1, POST)[..],
-            &data,
+            &data[..],
             &frame(frames::SETTINGS, ACK, 0, &[]),
             &data,
             &frame(frames::PING, 0, 0, &[0; 8]),

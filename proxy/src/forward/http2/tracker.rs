@@ -99,8 +99,7 @@ impl FrameTracker {
             && !state.is_unresumable
             && state.last_stream % 2 == 1
             && (0..=i64::from(i32::MAX)).contains(&state.send_window)
-            // A new h2 connection announces its window only if it is at least this large.
-            && state.receive_window >= 2 * i64::from(INITIAL_WINDOW);
+            && state.receive_window >= 0;
         if is_resumable {
             state.table.trim();
             state.streams.clear();

@@ -13,7 +13,7 @@ use super::error::Error;
 use super::flood::SectionPermit;
 use super::frames::{self, Reader};
 use super::{Shared, head};
-use crate::http::body::BodyError;
+use crate::http::body::{BodyError, StreamBody};
 use crate::peers::abuse::Abuse;
 
 /// A request body and its trailers. Fails if the body does not match `Content-Length`. It must not
@@ -63,7 +63,7 @@ impl RecvBody {
 
     /// Prepares the body for being forwarded.
     pub(super) fn begin_upload(&mut self) -> Rc<Upload> {
-        self.frames.reserve_credit(self.left);
+        self.frames.stream().begin_upload(self.left, &self.shared.client.forwarder.upload_spools);
         Rc::clone(self.upload.insert(Rc::default()))
     }
 
@@ -137,7 +137,10 @@ impl RecvBody {
             return Poll::Ready(Ok(trailers.map(Frame::trailers)));
         }
         let data = ready!(self.frames.poll_chunk(cx))?;
-        self.left = self.left.map(|left| left.saturating_sub(data.len() as u64));
+        if let Some(left) = &mut self.left {
+            *left = left.saturating_sub(data.len() as u64);
+            self.frames.stream().set_remaining(*left);
+        }
         Poll::Ready(Ok(Some(Frame::data(data))))
     }
 }
@@ -163,6 +166,12 @@ impl Body for RecvBody {
 
     fn size_hint(&self) -> SizeHint {
         self.left.map_or_else(SizeHint::default, SizeHint::with_exact)
+    }
+}
+
+impl StreamBody for RecvBody {
+    fn has_arrived(&mut self) -> bool {
+        self.frames.stream().has_arrived()
     }
 }
 

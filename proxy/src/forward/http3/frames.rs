@@ -51,9 +51,9 @@ impl Reader {
         self.stream.set_stop_code(code as u32);
     }
 
-    /// See [`RecvStream::reserve_credit`].
-    pub(super) fn reserve_credit(&mut self, length: Option<u64>) {
-        self.stream.reserve_credit(length);
+    /// Returns the stream, whose bytes only this reader may take.
+    pub(super) fn stream(&mut self) -> &mut RecvStream {
+        &mut self.stream
     }
 }
 

@@ -17,7 +17,7 @@ use super::{Shared, head, qpack};
 use crate::forward::activity::InFlight;
 use crate::forward::exchange;
 use crate::forward::priority::{Priority, ScheduledBody};
-use crate::forward::stream::{Continue, content_length, split};
+use crate::forward::stream::{Continue, content_length, finish_abandoned, split};
 use crate::http::body::{ClientBody, MAX_DISCARD_TIME, StallTimer};
 use crate::http::headers;
 use crate::metrics::{Cut, RefusedRequest};
@@ -173,10 +173,17 @@ async fn answer(
     let limit = client.forwarder.timeouts.header;
     let read = crate::pause::timeout(limit, pin!(read(shared, reader, upload))).await;
     let (request, mut send_continue) = read.map_err(|_| Error::Incomplete)??;
+    let has_body = upload.is_some();
+    let is_abandoned = |error: &StreamError| {
+        has_body && matches!(error, StreamError::Connection(_)) && shared.quic.has_client_left()
+    };
     // A request and its cancellation often arrive together. Don't forward those.
     if let Poll::Ready(Err(error)) = poll_fn(|cx| Poll::Ready(writer.stream.poll_end(cx))).await {
-        exchange::cancelled(client, &mut request.into_parts().0);
-        return Err(error.into());
+        if !is_abandoned(&error) {
+            exchange::cancelled(client, &mut request.into_parts().0);
+            return Err(error.into());
+        }
+        client.activity.mark_client_gone();
     }
     let is_head = request.method() == Method::HEAD;
     let priority =
@@ -190,9 +197,17 @@ async fn answer(
             let _ = writer.stream.poll_end(cx)?;
             send_continue.poll_due(cx).map(|interim| Ok::<_, StreamError>(Ok(interim)))
         });
-        match interim.await? {
-            Ok(interim) => write_headers(writer, Some(interim.status()), interim.headers()).await?,
-            Err(response) => {
+        match interim.await {
+            Err(error) => {
+                if is_abandoned(&error) {
+                    Box::pin(finish_abandoned(answer, &shared.client.activity)).await;
+                }
+                return Err(error.into());
+            }
+            Ok(Ok(interim)) => {
+                write_headers(writer, Some(interim.status()), interim.headers()).await?;
+            }
+            Ok(Err(response)) => {
                 let (head, body) = split(response, is_head);
                 let order = shared.order.clone();
                 let id = writer.stream.id();

@@ -1,4 +1,4 @@
-//! Timeouts and closes while responses are still on their way to the client.
+//! Timeouts and closes while responses or requests are still on their way.
 
 use tokio::net::TcpSocket;
 use tokio::time::sleep;
@@ -205,4 +205,35 @@ async fn only_a_stream_whose_own_window_is_closed_times_out() {
         assert!(matches!(resets[..], [(1, before)] if before < received / 2), "{resets:?}");
     };
     LocalSet::new().run_until(test).await;
+}
+
+/// The proxy first runs when the pipe holds all requests and the end of the connection.
+#[test]
+fn only_complete_uploads_that_arrive_with_the_close_are_forwarded() {
+    on_worker(async {
+        let (upstream, seen) = mock_upstream("HTTP/1.1 204 No Content\r\n\r\n").await;
+        let proxy = Proxy::to(upstream);
+        let post = |id| frame(HEADERS, END_HEADERS, id, b"\x83\x87\x84\x01\x0bexample.org");
+        let frames = [
+            http2_requests(&[1], &[]),
+            post(3),
+            frame(DATA, 0, 3, b"incomplete"),
+            post(5),
+            frame(DATA, END_STREAM, 5, b"cancelled"),
+            frame(RST_STREAM, 0, 5, &[0, 0, 0, 8]),
+            post(7),
+            frame(DATA, END_STREAM, 7, b"complete"),
+        ];
+        let http1 = b"POST / HTTP/1.1\r\nHost: example.org\r\nContent-Length: 8\r\n\r\ncomplete";
+        for (protocol, bytes) in
+            [(Protocol::Http2, frames.concat()), (Protocol::Http1, http1.to_vec())]
+        {
+            let (mut client, task) = proxy.connect(protocol);
+            client.write_all(&bytes).await.unwrap();
+            drop(client);
+            task.await.unwrap();
+            let requests = seen.0.take();
+            assert!(matches!(&requests[..], [it] if it.contains("\ncomplete")), "{requests:?}");
+        }
+    });
 }

@@ -33,6 +33,10 @@ struct Totals {
 }
 
 impl SendBuffer {
+    pub(super) fn is_empty(&self) -> bool {
+        lock(&self.0).bytes == 0
+    }
+
     /// Records whether an HTTP/1 connection waits for its socket. Returns whether that has just
     /// ended, so that the caller must poll the body again.
     pub(crate) fn set_blocked(&self, is_blocked: bool) -> bool {

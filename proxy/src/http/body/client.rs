@@ -49,7 +49,13 @@ enum Source {
     Failed,
 }
 
-type BoxBody = Pin<Box<dyn Body<Data = Bytes, Error = BodyError>>>;
+type BoxBody = Pin<Box<dyn StreamBody>>;
+
+/// The body of an HTTP/2 or HTTP/3 stream.
+pub(crate) trait StreamBody: Body<Data = Bytes, Error = BodyError> + Unpin {
+    /// Whether all of the body arrived before its connection was closed. It stays readable.
+    fn has_arrived(&mut self) -> bool;
+}
 
 /// A body that can be read more than once.
 pub(crate) trait StoredBody: Body<Data = Bytes, Error = BodyError> + Unpin {
@@ -71,7 +77,7 @@ impl ClientBody {
     /// The body of an HTTP/2 or HTTP/3 stream. `on_first_poll` is notified when it is first polled.
     /// It must be dropped inside a `LocalSet`.
     pub(crate) fn from_stream(
-        body: impl Body<Data = Bytes, Error = BodyError> + 'static,
+        body: impl StreamBody + 'static,
         on_first_poll: Option<oneshot::Sender<()>>,
     ) -> Self {
         Self(Source::Stream { body: Box::pin(body), on_first_poll })
@@ -89,6 +95,18 @@ impl ClientBody {
     /// Whether the body can be rewound without a recording.
     pub(super) fn is_stored(&self) -> bool {
         matches!(self.0, Source::Buffered(_))
+    }
+
+    /// Whether all of the body arrived before its connection was closed.
+    pub(super) fn has_arrived(&mut self) -> bool {
+        match &mut self.0 {
+            Source::Stream { body, .. } => body.has_arrived(),
+            Source::Filtered(filtered) => filtered.0.has_arrived(),
+            Source::Replay(replay) => replay.rest.has_arrived(),
+            Source::Failed => false,
+            // An HTTP/1 connection looks for a close only after a complete request.
+            Source::Empty | Source::Http1(_) | Source::Buffered(_) => true,
+        }
     }
 
     /// Returns the body from its first byte. Unless it [is stored](Self::is_stored), `recording`
@@ -211,6 +229,12 @@ mod tests {
 
         fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Item>> {
             self.0.poll_recv(cx)
+        }
+    }
+
+    impl StreamBody for ChannelBody {
+        fn has_arrived(&mut self) -> bool {
+            self.0.is_closed()
         }
     }
 

@@ -80,7 +80,7 @@ impl Drop for Recording {
 pub(super) struct Replay {
     data: Bytes,
     trailers: Option<HeaderMap>,
-    rest: ClientBody,
+    pub(super) rest: ClientBody,
 }
 
 impl Body for Replay {

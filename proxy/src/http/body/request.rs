@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::Notify;
-use tokio::time::{Instant, Sleep, sleep, timeout};
+use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 
 use super::replay::Recording;
 use super::stall::StallTimer;
@@ -26,6 +26,15 @@ const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long an upstream that has refused a request may pause reading its body.
 const REFUSED_UPLOAD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long an upstream has a complete request before it learns that the client has left. Many
+/// servers, such as Node's, then discard what their application has not read yet.
+const MIN_READING_TIME: Duration = Duration::from_secs(1);
+
+/// A slow application gets a further second for this many bytes, up to what usual socket buffers
+/// and stream windows hold.
+const READING_RATE: u64 = 64 * 1024;
+const MAX_UNREAD_LEN: u64 = 1 << 20;
 
 /// A client's request body on its way to an upstream.
 pub(crate) struct RequestBody(Option<Box<Stream>>);
@@ -59,6 +68,12 @@ pub(crate) struct Progress {
     max: u64,
     last_progress: Cell<Instant>,
     send_queue: RefCell<Option<Arc<SendQueue>>>,
+    /// The chunks that hyper or h2 has not written yet, unless the body is small.
+    unsent: RefCell<Option<SendBuffer>>,
+    /// The bytes that the last dropped [`RequestBody`] has yielded.
+    sent: Cell<u64>,
+    /// Whether the client has left after it had sent the whole body.
+    is_abandoned: Cell<bool>,
     /// Whether the upstream is ready for more data than the client has sent.
     awaits_client: Cell<bool>,
     failed: Cell<Option<UploadError>>,
@@ -95,6 +110,9 @@ impl RequestBody {
             max,
             last_progress: Cell::new(Instant::now()),
             send_queue: RefCell::new(None),
+            unsent: RefCell::new(None),
+            sent: Cell::new(0),
+            is_abandoned: Cell::new(false),
             awaits_client: Cell::new(false),
             failed: Cell::new(None),
         });
@@ -115,8 +133,10 @@ impl RequestBody {
 
     fn new(progress: &Rc<Progress>, continue_gate: Option<ContinueGate>) -> Self {
         let size = progress.incoming.borrow().as_ref().map(Body::size_hint).unwrap_or_default();
+        let unsent = Backlog::is_needed(&size).then(SendBuffer::default);
+        progress.unsent.replace(unsent.clone());
         Self(Some(Box::new(Stream {
-            backlog: Backlog::is_needed(&size).then(|| Backlog::new(SendBuffer::default())),
+            backlog: unsent.map(Backlog::new),
             stall: StallTimer::new(progress.stall),
             remaining: progress.max,
             progress: Rc::clone(progress),
@@ -219,6 +239,67 @@ impl Progress {
         true
     }
 
+    /// Records that the client has closed its connection.
+    ///
+    /// # Errors
+    ///
+    /// [`ForwardError::ClientGone`] if the body is incomplete, so that the request must be aborted.
+    pub(crate) fn abandon(&self) -> Result<(), ForwardError> {
+        if !self.is_abandoned.get()
+            && let Some(incoming) = &mut *self.incoming.borrow_mut()
+            && !incoming.has_arrived()
+        {
+            return Err(ForwardError::ClientGone);
+        }
+        self.is_abandoned.set(true);
+        Ok(())
+    }
+
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.is_abandoned.get()
+    }
+
+    /// Whether all of the body was written, and acknowledged if the connection carries no other.
+    pub(crate) fn is_delivered(&self) -> bool {
+        let mut is_acknowledged = true;
+        if let Some(queue) = &*self.send_queue.borrow() {
+            let sample = queue.sample();
+            self.last_progress.update(|time| sample.progress.map_or(time, |it| it.max(time)));
+            is_acknowledged = sample.is_empty;
+        }
+        is_acknowledged
+            && self.is_dropped.get()
+            && self.failed.get().is_none()
+            && self.unsent.borrow().as_ref().is_none_or(SendBuffer::is_empty)
+    }
+
+    /// Waits until the body is delivered, and returns when that happened. Returns `None` if the
+    /// upstream accepts nothing for `stall`.
+    async fn await_delivery(&self) -> Option<Instant> {
+        if self.is_delivered() {
+            return Some(self.last_progress.get());
+        }
+        let start = Instant::now();
+        while self.last_progress.get().max(start).elapsed() < self.stall {
+            sleep(SendQueue::POLL_INTERVAL).await;
+            if self.is_delivered() {
+                return Some(Instant::now());
+            }
+        }
+        None
+    }
+
+    /// Waits until a request that was just abandoned may be cancelled.
+    pub(crate) async fn await_reading(&self) {
+        let abandoned = Instant::now();
+        let Some(delivered) = self.await_delivery().await else { return };
+        // A client that stayed has waited for the response and given up, as with a long poll.
+        if abandoned < delivered + MIN_READING_TIME {
+            let seconds = self.sent.get().min(MAX_UNREAD_LEN) / READING_RATE;
+            sleep_until(delivered + MIN_READING_TIME + Duration::from_secs(seconds)).await;
+        }
+    }
+
     /// Why the body failed, if the client caused it.
     pub(crate) fn failure(&self) -> Option<ForwardError> {
         self.failed.get().map(|error| match error {
@@ -252,6 +333,7 @@ impl Drop for Stream {
     fn drop(&mut self) {
         if self.attempt == self.progress.attempt.get() {
             self.progress.is_dropped.set(true);
+            self.progress.sent.set(self.progress.max - self.remaining);
             if self.progress.recording.borrow().is_none() {
                 self.progress.end();
             }
@@ -318,5 +400,60 @@ impl Body for RequestBody {
     fn size_hint(&self) -> SizeHint {
         let Some(stream) = &self.0 else { return SizeHint::with_exact(0) };
         stream.progress.incoming.borrow().as_ref().map(Body::size_hint).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use http_body_util::combinators::MapErr;
+    use http_body_util::{BodyExt, Full};
+
+    use super::*;
+    use crate::http::body::StreamBody;
+
+    const STALL: Duration = Duration::from_secs(60);
+
+    type Complete = MapErr<Full<Bytes>, fn(Infallible) -> BodyError>;
+
+    impl StreamBody for Complete {
+        fn has_arrived(&mut self) -> bool {
+            true
+        }
+    }
+
+    fn upload(len: usize) -> (RequestBody, Rc<Progress>) {
+        let body: Complete = Full::new(vec![0; len].into()).map_err(|never| match never {});
+        RequestBody::streaming(ClientBody::from_stream(body, None), STALL, u64::MAX, None)
+    }
+
+    async fn seconds_until_cancelled(progress: &Progress) -> u64 {
+        let start = Instant::now();
+        progress.abandon().unwrap();
+        progress.await_reading().await;
+        start.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_upstream_gets_time_to_read_unless_the_client_has_waited() {
+        for (len, stay, expected) in
+            [(100, 0, 1), (500_000, 0, 8), (2 << 20, 0, 17), (500_000, 2, 0)]
+        {
+            let (mut body, progress) = upload(len);
+            body.frame().await.unwrap().unwrap();
+            drop(body);
+            sleep(Duration::from_secs(stay)).await;
+            assert_eq!(seconds_until_cancelled(&progress).await, expected, "{len} {stay}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_chunk_that_is_not_written_is_awaited_until_it_stalls() {
+        let (mut body, progress) = upload(100_000);
+        let _unwritten = body.frame().await;
+        drop(body);
+        assert_eq!(seconds_until_cancelled(&progress).await, STALL.as_secs());
+        assert!(!progress.is_delivered());
     }
 }

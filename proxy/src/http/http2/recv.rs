@@ -6,21 +6,25 @@
 //! h2 also needs hundreds of bytes for each waiting frame, however short. Reading therefore pauses
 //! after a batch of small frames, until those that are still waiting have been joined.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use h2::RecvStream;
+use bytes::Bytes;
+use h2::{Reason, RecvStream};
 use http::HeaderMap;
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::time::Instant;
 
+use crate::boxed::spawn_local;
 use crate::http::headers::content_length;
 use crate::http::http2_frames::{DATA, FrameHeader};
-use crate::pace::{MIN_CHUNK, max_window_growth};
+use crate::pace::MIN_CHUNK;
+use crate::spool::SpoolStorage;
+use crate::uploads::{Grant, ReadAhead};
 
 /// The part of its window that the stream of a slow reader keeps.
 const MIN_STREAM_WINDOW: u32 = 64 * 1024;
@@ -33,15 +37,11 @@ const MAX_SMALL_FRAMES: u32 = 128;
 const SMALL_FRAME_LEN: u32 = 1024;
 
 /// The connection's window is updated after this many bytes.
-const UPDATE_LEN: usize = 32 * 1024;
+pub(crate) const UPDATE_LEN: usize = 32 * 1024;
 
 /// The bytes to read without a pause to regain the whole window. Socket buffers hold fewer.
 const MIN_RUN: usize = 320 * 1024;
 const MAX_PAUSE: Duration = Duration::from_millis(200);
-
-thread_local! {
-    static WORKER_GROWTH: Cell<usize> = const { Cell::new(0) };
-}
 
 /// The receiving side of a connection.
 #[derive(Clone)]
@@ -53,118 +53,184 @@ struct State {
     /// The bytes that were received or read since the last update.
     changes: usize,
     stream_window: u32,
-    connection_window: u32,
-    growth: usize,
+    /// Woken when a reader runs out of data.
+    on_starvation: Option<Waker>,
+    grant: Option<Grant>,
 }
 
 /// The unread part of a body.
 struct Queue {
     /// Joined frames, which precede those in `stream`. They still count against the windows.
-    joined: BytesMut,
+    joined: ReadAhead,
     stream: RecvStream,
     reader: Waker,
+    /// Whether the reader has found no data since it last got some.
+    is_waiting: bool,
+    /// The announced length, and the bytes that were read.
+    length: Option<u64>,
+    read: u64,
+    /// The credit for bytes that were read, which the peer has not got back.
+    withheld: u32,
+}
+
+/// How the bodies of a connection use its window, in bytes.
+#[derive(Default)]
+pub(crate) struct Usage {
+    pub(crate) in_memory: usize,
+    /// The unreturned credit for bytes that were read, or are in files.
+    pub(crate) elsewhere: usize,
+    /// What the peer will probably send next, within the streams' windows.
+    pub(crate) expected: usize,
+    /// Whether a reader waits for the peer.
+    pub(crate) is_starving: bool,
 }
 
 impl Receiver {
-    pub(crate) fn new(stream_window: u32, connection_window: u32) -> Self {
+    pub(crate) fn new(stream_window: u32) -> Self {
         Self(Rc::new(RefCell::new(State {
             bodies: Vec::new(),
             small_frames: 0,
             changes: 0,
             stream_window,
-            connection_window,
-            growth: 0,
+            on_starvation: None,
+            grant: None,
         })))
     }
 
     /// Returns the body of a message with these headers.
     pub(crate) fn body(&self, stream: RecvStream, headers: &HeaderMap) -> RecvBody {
-        let remaining = content_length(headers).or_else(|| stream.is_end_stream().then_some(0));
-        let queue = Queue { joined: BytesMut::new(), stream, reader: Waker::noop().clone() };
-        let queue = Rc::new(RefCell::new(queue));
-        self.0.borrow_mut().bodies.push(Rc::clone(&queue));
-        RecvBody {
-            receiver: self.clone(),
-            queue,
-            remaining,
-            run: 0,
-            last_read: None,
-            has_paused: false,
+        let length = content_length(headers).or_else(|| stream.is_end_stream().then_some(0));
+        let queue = Rc::new(RefCell::new(Queue {
+            joined: ReadAhead::default(),
+            stream,
+            reader: Waker::noop().clone(),
+            is_waiting: false,
+            length,
+            read: 0,
             withheld: 0,
+        }));
+        let mut state = self.0.borrow_mut();
+        state.bodies.push(Rc::clone(&queue));
+        // The window should grow before the peer has used it up.
+        if length.is_some_and(|length| length > UPDATE_LEN as u64) {
+            state.changes = UPDATE_LEN;
         }
+        RecvBody { receiver: self.clone(), queue, run: 0, last_read: None, has_paused: false }
     }
 
     pub(crate) fn has_bodies(&self) -> bool {
         !self.0.borrow().bodies.is_empty()
     }
 
+    /// Keeps `grant` until the connection and all of its bodies are dropped.
+    pub(crate) fn hold(&self, grant: Grant) {
+        self.0.borrow_mut().grant = Some(grant);
+    }
+
     /// Records a frame that h2 has read.
     pub(crate) fn record(&self, frame: FrameHeader) {
         let state = &mut *self.0.borrow_mut();
         if frame.kind == DATA {
-            state.changes += frame.length as usize;
+            state.changes = state.changes.saturating_add(frame.length as usize);
             state.small_frames += u32::from(frame.length < SMALL_FRAME_LEN);
         }
     }
 
-    /// Whether h2 must get no input until [`Self::poll_update`] has run.
+    /// Whether h2 must get no input until [`Self::poll_join`] has run.
     pub(crate) fn is_paused(&self) -> bool {
         self.0.borrow().small_frames >= MAX_SMALL_FRAMES
     }
 
-    /// Joins small frames, and passes a new size of the connection's window to `resize`. Call it
-    /// whenever h2 is pending, and poll h2 again if it is ready.
-    pub(crate) fn poll_update(&self, resize: impl FnOnce(u32)) -> Poll<()> {
-        let has_work = self.is_paused();
+    /// Joins small frames. Call it whenever h2 is pending, and poll h2 again if it is ready.
+    pub(crate) fn poll_join(&self) -> Poll<()> {
+        if !self.is_paused() {
+            return Poll::Pending;
+        }
         let state = &mut *self.0.borrow_mut();
-        if has_work {
-            state.small_frames = 0;
-            state.bodies.iter().for_each(|body| body.borrow_mut().join());
+        state.small_frames = 0;
+        for body in &state.bodies {
+            body.borrow_mut().join();
         }
-        if state.changes >= UPDATE_LEN {
-            resize(state.update());
-        }
-        if has_work { Poll::Ready(()) } else { Poll::Pending }
-    }
-}
-
-impl State {
-    /// Adds what waiting bodies hold to the connection's window, so that half of it stays free.
-    /// Returns that window.
-    fn update(&mut self) -> u32 {
-        self.changes = 0;
-        let mut held = 0;
-        for body in &self.bodies {
-            held += body.borrow_mut().stream.flow_control().used_capacity();
-        }
-        self.set_growth(held.saturating_sub(self.connection_window as usize / 2));
-        self.connection_window + self.growth as u32
+        Poll::Ready(())
     }
 
-    fn set_growth(&mut self, bytes: usize) {
-        let others = WORKER_GROWTH.get() - self.growth;
-        self.growth = bytes.min(max_window_growth(others).max(self.growth));
-        WORKER_GROWTH.set(others + self.growth);
+    /// Whether the [`Usage`] has changed enough since this last returned true.
+    pub(crate) fn take_changes(&self) -> bool {
+        let changes = &mut self.0.borrow_mut().changes;
+        let is_enough = *changes >= UPDATE_LEN;
+        if is_enough {
+            *changes = 0;
+        }
+        is_enough
+    }
+
+    /// Sets the task to wake when a reader runs out of data. That also counts as a change.
+    pub(crate) fn wake_on_starvation(&self, task: Option<Waker>) {
+        self.0.borrow_mut().on_starvation = task;
+    }
+
+    pub(crate) fn usage(&self) -> Usage {
+        let state = self.0.borrow();
+        let mut usage = Usage::default();
+        for body in &state.bodies {
+            let mut queue = body.borrow_mut();
+            let used = queue.stream.flow_control().used_capacity();
+            let unread = used.saturating_sub(queue.withheld as usize);
+            let in_memory = unread.saturating_sub(queue.joined.len_on_disk());
+            let received = queue.read + unread as u64;
+            let to_come = match queue.length {
+                Some(length) => length.saturating_sub(received),
+                // This grows faster than TCP's slow start, and stays small for short messages.
+                None => (4 * received).max(MIN_CHUNK as u64),
+            };
+            let credit = (state.stream_window as usize).saturating_sub(used);
+            usage.in_memory += in_memory;
+            usage.elsewhere += used - in_memory;
+            usage.expected += to_come.min(credit as u64) as usize;
+            usage.is_starving |= queue.is_waiting && unread == 0;
+        }
+        usage
+    }
+
+    /// Starts to move the unread data to files. Returns whether any is being written.
+    pub(crate) fn spill(&self, storage: &Rc<SpoolStorage>) -> bool {
+        let mut is_spilling = false;
+        for body in &self.0.borrow().bodies {
+            let mut queue = body.borrow_mut();
+            queue.join();
+            if queue.joined.start_spill(storage) {
+                let body = Rc::clone(body);
+                spawn_local(poll_fn(move |cx| body.borrow_mut().joined.poll_spill(cx)));
+            }
+            is_spilling |= queue.joined.is_spilling();
+        }
+        is_spilling
     }
 }
 
 impl Queue {
-    fn join(&mut self) {
+    /// Moves the frames that h2 holds to `joined`. Returns whether they were the last ones.
+    fn join(&mut self) -> bool {
         // h2 keeps one waker for each stream. It repeats an error or the end for the reader.
         let cx = &mut Context::from_waker(&self.reader);
-        while let Poll::Ready(Some(Ok(data))) = self.stream.poll_data(cx) {
-            self.joined.extend_from_slice(&data);
+        loop {
+            match self.stream.poll_data(cx) {
+                Poll::Ready(Some(Ok(data))) => self.joined.push(&data),
+                Poll::Ready(None) => return true,
+                Poll::Ready(Some(Err(_))) | Poll::Pending => return false,
+            }
         }
     }
 
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
         self.reader.clone_from(cx.waker());
-        let joined = match self.joined.len() {
-            0 => return self.stream.poll_data(cx),
-            1..=MIN_CHUNK => std::mem::take(&mut self.joined),
-            _ => self.joined.split_to(MIN_CHUNK),
+        // The spool logs why its file can't be read.
+        let data = match ready!(self.joined.poll_pop(cx)).map_err(|_| Reason::INTERNAL_ERROR)? {
+            Some(data) => Poll::Ready(Some(Ok(data))),
+            None => self.stream.poll_data(cx),
         };
-        Poll::Ready(Some(Ok(joined.freeze())))
+        self.is_waiting = data.is_pending();
+        data
     }
 }
 
@@ -172,14 +238,18 @@ impl Queue {
 pub(crate) struct RecvBody {
     receiver: Receiver,
     queue: Rc<RefCell<Queue>>,
-    remaining: Option<u64>,
     /// The bytes that were read since the reader last paused.
     run: usize,
     /// When the reader got data, unless it has waited for more since.
     last_read: Option<Instant>,
     has_paused: bool,
-    /// The credit for bytes that were read, which the peer has not got back.
-    withheld: u32,
+}
+
+impl RecvBody {
+    /// Whether the body's end has arrived. h2 shows that only to a reader.
+    pub(crate) fn has_arrived(&self) -> bool {
+        self.queue.borrow_mut().join()
+    }
 }
 
 impl Body for RecvBody {
@@ -190,37 +260,44 @@ impl Body for RecvBody {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
-        let Self { receiver, queue, remaining, run, last_read, has_paused, withheld } =
-            self.get_mut();
+        let Self { receiver, queue, run, last_read, has_paused } = self.get_mut();
         let now = Instant::now();
         if last_read.take().is_some_and(|time| now - time > MAX_PAUSE) {
             *run = 0;
             *has_paused = true;
         }
         let mut state = receiver.0.borrow_mut();
-        let mut queue = queue.borrow_mut();
+        let queue = &mut *queue.borrow_mut();
         match queue.poll_data(cx)? {
             Poll::Ready(Some(data)) => {
-                let credit = *withheld + data.len() as u32;
+                let credit = queue.withheld + data.len() as u32;
                 let is_slow = *has_paused && *run < MIN_RUN;
-                *withheld = if is_slow {
+                queue.withheld = if is_slow {
                     // A peer that got no credit at all would run into its write timeout.
-                    (*withheld + data.len() as u32 / 2).min(state.stream_window - MIN_STREAM_WINDOW)
+                    let withheld = queue.withheld + data.len() as u32 / 2;
+                    withheld.min(state.stream_window - MIN_STREAM_WINDOW)
                 } else {
                     0
                 };
+                let released = (credit - queue.withheld) as usize;
                 // This fails only if more is released than was received.
-                let _ = queue.stream.flow_control().release_capacity((credit - *withheld) as usize);
-                *remaining = remaining.map(|left| left.saturating_sub(data.len() as u64));
+                let _ = queue.stream.flow_control().release_capacity(released);
+                queue.read += data.len() as u64;
                 *last_read = Some(now);
                 *run = run.saturating_add(data.len());
-                state.changes += data.len();
+                state.changes = state.changes.saturating_add(data.len().max(released));
                 Poll::Ready(Some(Ok(Frame::data(data))))
             }
             Poll::Ready(None) => {
                 queue.stream.poll_trailers(cx).map(Result::transpose).map_ok(Frame::trailers)
             }
-            Poll::Pending => Poll::Pending,
+            Poll::Pending => {
+                if let Some(task) = state.on_starvation.take() {
+                    state.changes = UPDATE_LEN;
+                    task.wake();
+                }
+                Poll::Pending
+            }
         }
     }
 
@@ -230,24 +307,21 @@ impl Body for RecvBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.remaining.map_or_else(SizeHint::default, SizeHint::with_exact)
+        let Queue { length, read, .. } = *self.queue.borrow();
+        length.map_or_else(SizeHint::default, |it| SizeHint::with_exact(it.saturating_sub(read)))
     }
 }
 
 impl Drop for RecvBody {
     fn drop(&mut self) {
-        let mut queue = self.queue.borrow_mut();
-        let credit = queue.joined.len() + self.withheld as usize;
-        if credit > 0 {
-            let _ = queue.stream.flow_control().release_capacity(credit);
-        }
         let mut state = self.receiver.0.borrow_mut();
         state.bodies.retain(|body| !Rc::ptr_eq(body, &self.queue));
-        if state.growth > 0 {
-            state.changes += UPDATE_LEN;
-            if state.bodies.is_empty() {
-                state.set_growth(0);
-            }
+        let mut queue = self.queue.borrow_mut();
+        let credit = queue.joined.len() + queue.withheld as usize;
+        let flow_control = queue.stream.flow_control();
+        state.changes = state.changes.saturating_add(flow_control.used_capacity());
+        if credit > 0 {
+            let _ = flow_control.release_capacity(credit);
         }
     }
 }
@@ -276,7 +350,7 @@ mod tests {
         let mut connection = builder.handshake::<_, Bytes>(server).await.unwrap();
         let (request, _reply) = connection.accept().await.unwrap().unwrap();
         tokio::spawn(poll_fn(move |cx| connection.poll_closed(cx)));
-        let receiver = Receiver::new(MAX, 2 * MAX);
+        let receiver = Receiver::new(MAX);
         let mut body = receiver.body(request.into_body(), &HeaderMap::new());
         for (pause, expected) in [(300, 1..=MIN_STREAM_WINDOW), (1, MAX / 2..=MAX)] {
             let mut read = 0;
@@ -284,7 +358,7 @@ mod tests {
                 let frame = body.frame().await.unwrap().unwrap();
                 read += frame.data_ref().unwrap().len();
                 assert!(
-                    pause == 1 || body.withheld as usize <= read / 2,
+                    pause == 1 || body.queue.borrow().withheld as usize <= read / 2,
                     "the peer gets no credit"
                 );
                 sleep(Duration::from_millis(pause)).await;

@@ -140,7 +140,7 @@ fn assert_no_failure(cell: Cell) {
 }
 
 /// The load generators and nginx inherit the limit, and most of them don't raise it.
-fn raise_open_files() {
+pub(crate) fn raise_open_files() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
 }

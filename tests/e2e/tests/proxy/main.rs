@@ -59,3 +59,4 @@ mod upstream_findings;
 mod upstream_identity;
 mod uri_names;
 mod user_environment;
+mod waiting_uploads;

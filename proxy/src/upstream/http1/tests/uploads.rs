@@ -32,6 +32,12 @@ impl Body for Chunks {
     }
 }
 
+impl crate::http::body::StreamBody for Chunks {
+    fn has_arrived(&mut self) -> bool {
+        self.1 == 0
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Course {
     ReadThenRespond,

@@ -1,0 +1,244 @@
+//! Uploads whose clients close the connection without waiting, over every pair of protocols.
+
+use std::any::Any;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hsm_bench_clients::http3::raw;
+use http::{Request, Response};
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper::server::conn::{http1, http2};
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::io::AsyncWriteExt;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+use tokio_rustls::client::TlsStream;
+
+use crate::http2::{ACK, DATA, END_STREAM, RST_STREAM, SETTINGS, frame, post};
+use crate::support::http::{Version, block_on};
+use crate::support::{Client, Signing, TestProxy, config};
+
+const HOST: &str = "a.example";
+
+/// More than the upstream's windows, and less than the initial window of an HTTP/2 connection.
+const LEN: usize = 60_000;
+
+/// Longer than the proxy waits after a delivery. If this ends early, a test is only weaker.
+const UPSTREAM_DELAY: Duration = Duration::from_millis(1500);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Sender {
+    Http1Length,
+    Http1Chunked,
+    Http2,
+    Http3,
+}
+
+const SENDERS: [Sender; 4] =
+    [Sender::Http1Length, Sender::Http1Chunked, Sender::Http2, Sender::Http3];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ending {
+    Complete,
+    Missing,
+}
+
+/// A proxy, and an upstream that leaves its requests to the test.
+struct Site {
+    proxy: TestProxy,
+    requests: mpsc::UnboundedReceiver<Exchange>,
+    /// The upstream's first connection.
+    connection: JoinHandle<hyper::Result<()>>,
+}
+
+/// A request at the upstream. Its sender is closed when the proxy cancels it.
+type Exchange = (Incoming, oneshot::Sender<Response<Full<Bytes>>>);
+
+/// A client that has sent its request.
+enum Upload {
+    Tcp(Box<TlsStream<TcpStream>>),
+    /// Dropping the streams would cancel the request.
+    Quic(quinn::Connection, Box<dyn Any>),
+}
+
+impl Site {
+    fn start(upstream: Version) -> Self {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_recv_buffer_size(4096).unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let listener = socket.listen(16).unwrap();
+        let scheme = if upstream == Version::Http2 { "h2c" } else { "http" };
+        let mut config = config(&[&[HOST]]);
+        config.proxy.http3 = true;
+        // No timeout may end a request before the test's own does.
+        config.timeouts.stall = Duration::from_secs(600);
+        config.timeouts.upstream_response = Duration::from_secs(600);
+        config.sites[0].to =
+            format!("{scheme}://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let (sender, requests) = mpsc::unbounded_channel();
+        let connection = tokio::spawn(serve(listener, upstream, sender));
+        Self { proxy: TestProxy::start(config, Signing::Immediate), requests, connection }
+    }
+
+    async fn upload(&self, sender: Sender, body: &[u8], ending: Ending) -> Upload {
+        let client = Client::new(&self.proxy);
+        let is_complete = ending == Ending::Complete;
+        let announced = body.len() + usize::from(!is_complete);
+        let http1 = |framing| format!("POST / HTTP/1.1\r\nHost: {HOST}\r\n{framing}\r\n");
+        let bytes = match sender {
+            Sender::Http1Length => {
+                [http1(format!("Content-Length: {announced}\r\n")).as_bytes(), body].concat()
+            }
+            Sender::Http1Chunked => {
+                let head = http1(format!("Transfer-Encoding: chunked\r\n\r\n{:x}", body.len()));
+                let end = if is_complete { "\r\n0\r\n\r\n" } else { "\r\n" };
+                [head.as_bytes(), body, end.as_bytes()].concat()
+            }
+            Sender::Http2 => {
+                let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+                bytes.extend([frame(SETTINGS, 0, 0, &[]), frame(SETTINGS, ACK, 0, &[])].concat());
+                bytes.extend(post(1));
+                bytes.extend(body.chunks(10_000).flat_map(|chunk| frame(DATA, 0, 1, chunk)));
+                if is_complete {
+                    bytes.extend(frame(DATA, END_STREAM, 1, &[]));
+                }
+                bytes
+            }
+            Sender::Http3 => {
+                let connection = client.over_quic().handshake(HOST).await.unwrap();
+                let (mut send, recv) = connection.open_bi().await.unwrap();
+                let head = raw::head(raw::POST, HOST, &[]);
+                let data = raw::frame_header(raw::DATA, body.len() as u64);
+                send.write_all(&[&head[..], &data, body].concat()).await.unwrap();
+                if is_complete {
+                    send.finish().unwrap();
+                    // A close discards what the proxy has not acknowledged.
+                    send.stopped().await.unwrap();
+                }
+                return Upload::Quic(connection, Box::new((send, recv)));
+            }
+        };
+        let protocol = if sender == Sender::Http2 { "h2" } else { "http/1.1" };
+        let mut stream = client.alpn(&[protocol]).connect_async(HOST).await;
+        stream.write_all(&bytes).await.unwrap();
+        stream.flush().await.unwrap();
+        Upload::Tcp(Box::new(stream))
+    }
+}
+
+impl Upload {
+    /// Closes only the sending side of TCP, because unread bytes would turn a close into a reset.
+    async fn close(&mut self) {
+        match self {
+            Self::Tcp(stream) => stream.shutdown().await.unwrap(),
+            Self::Quic(connection, _streams) => connection.close(0x100_u32.into(), b""),
+        }
+    }
+}
+
+async fn serve(
+    listener: TcpListener,
+    version: Version,
+    requests: mpsc::UnboundedSender<Exchange>,
+) -> hyper::Result<()> {
+    let io = TokioIo::new(listener.accept().await.unwrap().0);
+    let service = service_fn(move |request: Request<Incoming>| {
+        let (sender, response) = oneshot::channel();
+        requests.send((request.into_body(), sender)).unwrap();
+        response
+    });
+    if version == Version::Http1 {
+        return http1::Builder::new().serve_connection(io, service).await;
+    }
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    builder.initial_stream_window_size(4096).serve_connection(io, service).await
+}
+
+fn content(len: usize) -> Vec<u8> {
+    (0..len).map(|index| (index % 251) as u8).collect()
+}
+
+/// Runs the cases concurrently, because they mostly wait.
+fn for_all_protocols<F: Future<Output = ()>>(test: impl Fn(Sender, Version) -> F + Sync) {
+    std::thread::scope(|scope| {
+        for sender in SENDERS {
+            for upstream in [Version::Http1, Version::Http2] {
+                let test = &test;
+                let thread = std::thread::Builder::new().name(format!("{sender:?} {upstream:?}"));
+                thread.spawn_scoped(scope, move || block_on(test(sender, upstream))).unwrap();
+            }
+        }
+    });
+}
+
+#[test]
+fn a_complete_upload_reaches_a_slow_upstream_even_during_a_drain() {
+    for_all_protocols(|sender, upstream| async move {
+        let mut site = Site::start(upstream);
+        let mut upload = site.upload(sender, &content(LEN), Ending::Complete).await;
+        upload.close().await;
+        let (body, mut response) = site.requests.recv().await.unwrap();
+        site.proxy.request_stop();
+        sleep(UPSTREAM_DELAY).await;
+        assert!(body.collect().await.unwrap().to_bytes() == content(LEN));
+        response.closed().await;
+        if upstream == Version::Http1 {
+            let error = site.connection.await.unwrap().unwrap_err();
+            assert!(error.is_incomplete_message(), "not an orderly close: {error:?}");
+        }
+    });
+}
+
+#[test]
+fn an_early_response_does_not_end_an_abandoned_upload() {
+    for_all_protocols(|sender, upstream| async move {
+        let mut site = Site::start(upstream);
+        let mut upload = site.upload(sender, &content(LEN), Ending::Complete).await;
+        upload.close().await;
+        let (mut body, response) = site.requests.recv().await.unwrap();
+        sleep(UPSTREAM_DELAY / 3).await;
+        response.send(Response::new("ok".into())).unwrap();
+        sleep(UPSTREAM_DELAY / 3).await;
+        // After its response, hyper's server may not report the end of a body of known length.
+        let mut received = Vec::new();
+        while received.len() < LEN {
+            received.extend(body.frame().await.unwrap().unwrap().into_data().unwrap());
+        }
+        assert!(received == content(LEN));
+    });
+}
+
+#[test]
+fn an_incomplete_upload_is_aborted() {
+    for_all_protocols(|sender, upstream| async move {
+        let mut site = Site::start(upstream);
+        // Over HTTP/1, the proxy sees a close only after it has read all that precedes it.
+        let is_multiplexed = matches!(sender, Sender::Http2 | Sender::Http3);
+        let len = if is_multiplexed { LEN } else { 1000 };
+        let mut upload = site.upload(sender, &content(len), Ending::Missing).await;
+        let (body, mut response) = site.requests.recv().await.unwrap();
+        upload.close().await;
+        if upstream == Version::Http2 {
+            response.closed().await;
+        }
+        assert!(body.collect().await.is_err());
+    });
+}
+
+#[test]
+fn a_reset_cancels_a_complete_upload() {
+    block_on(async {
+        let mut site = Site::start(Version::Http2);
+        let mut upload = site.upload(Sender::Http2, &content(LEN), Ending::Complete).await;
+        let (body, mut response) = site.requests.recv().await.unwrap();
+        let Upload::Tcp(stream) = &mut upload else { panic!("HTTP/2 uses TCP") };
+        stream.write_all(&frame(RST_STREAM, 0, 1, &[0, 0, 0, 8])).await.unwrap();
+        upload.close().await;
+        response.closed().await;
+        assert!(body.collect().await.is_err());
+    });
+}
