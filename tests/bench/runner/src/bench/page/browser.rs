@@ -32,9 +32,11 @@ const CHROMIUM_OPTIONS: &str = "--no-sandbox --no-first-run --no-proxy-server --
     --disable-features=LocalNetworkAccessChecks,BackForwardCache --user-data-dir=profile \
     --force-effective-connection-type=4G --kiosk";
 
+/// Firefox looks up `localhost` in `/etc/hosts` only with both of the preferences about hijacking.
 const FIREFOX_PREFERENCES: &str = r#"
 user_pref("network.proxy.type", 0);
 user_pref("network.proxy.allow_hijacking_localhost", true);
+user_pref("network.proxy.testing_localhost_is_secure_when_hijacked", false);
 user_pref("network.manage-offline-status", false);
 user_pref("network.notify.changed", false);
 user_pref("network.captive-portal-service.enabled", false);
@@ -46,11 +48,13 @@ user_pref("dom.ipc.processPrelaunch.enabled", false);
 
 const FIREFOX_HTTP2: &str = r#"user_pref("network.http.http3.enable", false);"#;
 
+/// Segmentation offload is off, because the NAT of [`Lane::route_to`] would lose those datagrams.
 const FIREFOX_HTTP3: &str = r#"
 user_pref("network.http.http3.disable_when_third_party_roots_found", false);
 user_pref("network.http.http3.alt-svc-mapping-for-testing", "localhost;h3=:443");
 user_pref("network.http.http3.force-use-alt-svc-mapping-for-testing", true);
 user_pref("network.http.http3.backup_timer_delay", 0);
+user_pref("network.http.http3.max_gso_segments", 1);
 "#;
 
 #[derive(Clone, Copy, PartialEq)]
