@@ -18,9 +18,12 @@ const MAX_GRANT: usize = 512 << 20;
 
 const LOG_PERIOD: Duration = Duration::from_secs(60);
 
-static PROCESS_BUDGET: LazyLock<Budget> = LazyLock::new(|| {
-    Budget::new(Resources::current().memory_mib.saturating_mul(1 << 20) / MEMORY_DIVISOR)
-});
+static PROCESS_BUDGET: LazyLock<Budget> = LazyLock::new(|| Budget::new(memory_share()));
+
+/// Returns the bytes that one kind of upload buffer may take in the whole process.
+pub(crate) fn memory_share() -> usize {
+    Resources::current().memory_mib.saturating_mul(1 << 20) / MEMORY_DIVISOR
+}
 
 /// A number of bytes that connections share.
 pub(crate) struct Budget {

@@ -3,6 +3,8 @@
 use std::cell::Cell;
 use std::mem;
 use std::pin::Pin;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -10,6 +12,7 @@ use http::HeaderMap;
 use hyper::body::{Body, Frame};
 
 use super::{BodyError, ClientBody};
+use crate::uploads::memory_share;
 
 /// The most bytes that are kept of one body. This exceeds the usual flow control window of 64 KiB,
 /// so it often covers all that was sent of a larger upload.
@@ -24,6 +27,9 @@ const MAX_WORKER_BYTES: usize = 32 << 20;
 thread_local! {
     static WORKER_BYTES: Cell<usize> = const { Cell::new(0) };
 }
+
+/// The sum of [`WORKER_BYTES`], which must fit the memory limit too.
+static PROCESS_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// A copy of the frames that were read from a body.
 #[derive(Default)]
@@ -52,6 +58,13 @@ impl Recording {
         if length > MAX_BODY_BYTES || total > MAX_WORKER_BYTES {
             return false;
         }
+        if reserved > self.reserved {
+            let grow =
+                |used| Some(used + reserved - self.reserved).filter(|it| *it <= memory_share());
+            if PROCESS_BYTES.fetch_update(Relaxed, Relaxed, grow).is_err() {
+                return false;
+            }
+        }
         WORKER_BYTES.set(total);
         self.reserved = reserved;
         // Copied, because a small frame can keep a large read buffer alive.
@@ -72,7 +85,10 @@ impl Recording {
 
 impl Drop for Recording {
     fn drop(&mut self) {
-        WORKER_BYTES.set(WORKER_BYTES.get() - self.reserved);
+        if self.reserved > 0 {
+            WORKER_BYTES.set(WORKER_BYTES.get() - self.reserved);
+            PROCESS_BYTES.fetch_sub(self.reserved, Relaxed);
+        }
     }
 }
 
