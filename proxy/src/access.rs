@@ -27,12 +27,15 @@ use crate::http::respond::ForwardError;
 use crate::upstream::{ServerGroup, ServerGroups};
 
 /// The checks of a site or route. A request must pass all of them.
+#[derive(Default)]
 pub(crate) struct AccessControl {
     pub(crate) addresses: Option<Addresses>,
     /// The networks that skip the other two checks.
     exempt: Vec<Network>,
     pub(crate) basic_auth: Option<BasicAuth>,
     pub(crate) forward_auth: Option<ForwardAuth>,
+    /// Whether it admits by address, although that may be a load balancer's. Then it admits nobody.
+    lacks_address: bool,
 }
 
 /// HTTP Basic authentication (RFC 7617).
@@ -83,16 +86,33 @@ impl AccessControl {
         let addresses = rules.addresses.map(|filter| Addresses::load(filter, files));
         let exempt = rules.exempt;
         let has_checks = addresses.is_some() || basic_auth.is_some() || forward_auth.is_some();
-        has_checks.then(|| Box::new(Self { addresses, exempt, basic_auth, forward_auth }))
+        has_checks.then(|| {
+            Box::new(Self { addresses, exempt, basic_auth, forward_auth, lacks_address: false })
+        })
+    }
+
+    /// Makes sure that no client is admitted by its address, because some load balancers are not
+    /// known. Their own addresses may be in an internal network.
+    pub(crate) fn distrust_addresses(&mut self) {
+        self.exempt.clear();
+        self.lacks_address = self.addresses.as_ref().is_some_and(|it| !it.admits_others());
+    }
+
+    /// Returns the checks of a route that is selected by addresses that can't be trusted.
+    pub(crate) fn without_address() -> Box<Self> {
+        Box::new(Self { lacks_address: true, ..Self::default() })
     }
 
     /// Whether `allow` and `deny` admit a client.
     pub(crate) fn allows(&self, address: IpAddr) -> bool {
-        self.addresses.as_ref().is_none_or(|addresses| addresses.allows(address))
+        !self.lacks_address && self.addresses.as_ref().is_none_or(|it| it.allows(address))
     }
 
     /// Like [`Self::allows`], with the error for the client.
     pub(crate) fn check_address(&self, address: IpAddr) -> Result<(), ForwardError> {
+        if self.lacks_address {
+            return Err(ForwardError::NoAddressFile);
+        }
         self.addresses
             .as_ref()
             .filter(|it| !it.allows(address))

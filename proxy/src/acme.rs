@@ -22,6 +22,7 @@ mod order_params;
 mod preconditions;
 mod renew_now;
 mod renewal;
+mod replacement;
 mod revoked;
 mod site;
 mod site_key;

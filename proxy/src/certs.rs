@@ -13,8 +13,9 @@ mod ml_dsa;
 pub(crate) mod ocsp;
 #[cfg(test)]
 pub(crate) mod pinned_tests;
+pub(crate) mod replacement;
 pub(crate) mod retained;
 pub(crate) mod selection;
 pub(crate) mod served;
 pub(crate) mod system_roots;
-pub(crate) mod validation;
+mod validation;

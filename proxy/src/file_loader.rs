@@ -15,6 +15,8 @@ use std::sync::Arc;
 use crate::config::{Config, Document};
 use crate::file_io;
 
+pub(crate) const LAST_GOOD_NOTE: &str = "its last good version is used until the proxy restarts";
+
 /// Loads the files of one configuration, each only once.
 #[derive(Default)]
 pub(crate) struct FileLoader<'a> {
@@ -110,7 +112,8 @@ impl<'a> FileLoader<'a> {
                 Ok(content) => (content, None),
                 Err(error) => match self.previous(path) {
                     Some(content) => {
-                        (content, Some(format!("{error}; its last good version is used").into()))
+                        let note = format!("{error}; {LAST_GOOD_NOTE}");
+                        (content, Some(note.into()))
                     }
                     None => {
                         self.loaded

@@ -124,7 +124,7 @@ impl Kind {
             Self::EngineWarning => "run `hsm cluster info` to confirm the repair",
             Self::Unprotected => "correct the route, because requests bypass its restrictions",
             Self::ConfigBehind => "run `hsm-proxy reload`, which gives the reason",
-            Self::Stale => "fix the new certificate before you restart or delete the previous key",
+            Self::Stale => "fix the file, and keep the previous key until then",
             Self::NoIntermediates => {
                 "install the leaf with exactly its own intermediates, or trust its root here"
             }

@@ -1,7 +1,7 @@
 //! Everything that a reload replaces, as one immutable value.
 
 mod certificates;
-mod new_files;
+mod hold_back;
 mod shared_resources;
 mod start_error;
 
@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use time::OffsetDateTime;
 
+pub(crate) use hold_back::{Held, Reloaded};
 pub(crate) use shared_resources::{Required, SharedResources};
 pub use start_error::StartError;
 
@@ -81,7 +82,7 @@ pub(crate) struct Generation {
     /// Each site's certificates, with the reasons why newer ones are held back, and its unusable
     /// files. A site in `directories` is here only if it has such a file or an interim certificate.
     pub(crate) site_certificates: BTreeMap<Box<str>, SiteCertificates>,
-    /// Each upstream's client certificate and unusable files.
+    /// Each upstream's client certificate, and the unusable files of upstreams and shared tables.
     pub(crate) client_certs: BTreeMap<Box<str>, SiteCertificates>,
     /// The sites whose certificates are looked up on demand. Directories and their caches are
     /// reused across reloads.

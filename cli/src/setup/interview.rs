@@ -78,8 +78,9 @@ impl Interview<'_> {
     /// Offers to import the sites of an installed nginx. Returns them if the operator accepts.
     fn offer_import(&mut self) -> Result<Option<Import>, CliError> {
         let Some(file) = nginx::find() else { return Ok(None) };
-        let import = match Import::run(self.proxy, file, None) {
-            Ok(import) => import,
+        let import = match Import::translate(self.proxy, file, None) {
+            Ok(Some(import)) => import,
+            Ok(None) => return Ok(None),
             Err(error) => {
                 eprint(&format!("The sites of nginx can't be imported.\n{}", error.text()));
                 return Ok(None);

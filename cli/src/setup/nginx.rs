@@ -97,6 +97,10 @@ struct Note {
     reason: String,
 }
 
+fn failed(problem: String) -> CliError {
+    CliError::setup(CliError::REFUSED, problem, "see docs/from-nginx.md")
+}
+
 /// Returns the main file of an installed nginx.
 pub(super) fn find() -> Option<&'static Path> {
     LOCATIONS.into_iter().map(Path::new).find(|file| file.is_file())
@@ -106,14 +110,21 @@ impl Import {
     /// Translates `file` with the executable `proxy`. With an `[acme]` table, certbot's sites
     /// use ACME.
     pub(super) fn run(proxy: &Path, file: &Path, acme: Option<Table>) -> Result<Self, CliError> {
-        let failed =
-            |problem: String| CliError::setup(CliError::REFUSED, problem, "see docs/from-nginx.md");
         let no_sites = || failed(format!("{} has no HTTPS site", file.display()));
+        Self::translate(proxy, file, acme)?.ok_or_else(no_sites)
+    }
+
+    /// Like [`Self::run`], but returns `None` if nginx has no HTTPS site.
+    pub(super) fn translate(
+        proxy: &Path,
+        file: &Path,
+        acme: Option<Table>,
+    ) -> Result<Option<Self>, CliError> {
         let installed = Path::new(PROXY_CONFIGURATION);
         if !files::exists(file) && files::exists(installed) {
             // nginx was removed after an earlier run had imported it.
             let hosts = hosts(&files::read_toml(installed)?, |_| true).into_iter().next();
-            return Ok(Self { hosts: hosts.ok_or_else(no_sites)?, ..Self::default() });
+            return Ok(hosts.map(|hosts| Self { hosts, ..Self::default() }));
         }
         let output = command(proxy)
             .args(["import", "nginx", "--json"])
@@ -129,12 +140,12 @@ impl Import {
         for file in &translation.files {
             files::trusted(file, Kind::File)?;
         }
-        let mut import = Self::new(file, translation).ok_or_else(no_sites)?;
+        let Some(mut import) = Self::new(file, translation) else { return Ok(None) };
         import.acme = acme.filter(|_| import.tables.contains(ACME_TABLE));
         if let Some(acme) = &import.acme {
             import.tables = import.tables.replacen(ACME_TABLE, &format!("[acme]\n{acme}"), 1);
         }
-        Ok(import)
+        Ok(Some(import))
     }
 
     fn new(file: &Path, translation: Translation) -> Option<Self> {

@@ -87,7 +87,7 @@ pub use include::Include;
 pub use limits::Limits;
 pub use log::{LogField, LogFormat, LogSettings, LogTarget};
 pub use media_types::MediaType;
-pub use network::{InvalidNetwork, Network, NetworkSet};
+pub use network::{ForwardedFile, InvalidNetwork, Network, NetworkSet};
 use omissions::Omissions;
 pub use passthrough::{InvalidPassthroughTarget, PassthroughSettings, PassthroughTarget};
 pub use places::Places;
@@ -200,6 +200,10 @@ pub struct Config {
     #[serde(skip)]
     #[doc(hidden)]
     pub replaced_private_files: BTreeSet<PathBuf>,
+    /// The content of each `accept-forwarded-file`.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub forwarded_files: Vec<ForwardedFile>,
 }
 
 impl Config {
@@ -251,10 +255,10 @@ impl Config {
             config.streams.append(&mut part.streams);
             config.included_files.extend(source.path.clone());
         }
-        // Without these networks, the address rules would apply to the load balancers instead of
-        // the clients. So an unusable file invalidates the configuration.
         for path in &config.proxy.accept_forwarded_file {
-            config.proxy.accept_forwarded_from.extend(network::read(path)?);
+            let file = ForwardedFile::read(path);
+            config.proxy.accept_forwarded_from.extend(&file.networks);
+            config.forwarded_files.push(file);
         }
         sources.insert(0, main);
         control::merge(&mut config, &mut sources, defaults.as_ref(), document)?;
@@ -292,6 +296,13 @@ impl Config {
     /// Returns a [`ConfigError`] with the file name, the line number and a suggested fix.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         Self::from_sources(Source::read(path)?, None)
+    }
+
+    /// Whether an `accept-forwarded-file` has no good version, so that the address of a client may
+    /// be that of its load balancer.
+    #[doc(hidden)]
+    pub fn lacks_load_balancers(&self) -> bool {
+        self.forwarded_files.iter().any(|file| file.networks.is_empty())
     }
 
     /// Returns the limits with trusted load balancers added to the exempt networks, since their

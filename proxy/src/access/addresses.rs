@@ -31,17 +31,29 @@ impl Addresses {
     pub(super) fn load(filter: AddressFilter, files: &FileLoader<'_>) -> Self {
         let allowed = filter.allow_files.iter().filter_map(|path| {
             let parse = |text: &str| NetworkList::parse(text, "allow").map(Arc::new);
-            let list = load("allow-file", path, files, parse)?;
-            if list.networks.is_empty() {
-                files.serves_nobody(
-                    path,
-                    &format_args!("allow-file: {} has no networks", path.display()),
-                );
+            let list = load("allow-file", path, files, parse);
+            let list = list.inspect_err(|error| files.fail(Effect::SomeRefused, error)).ok()?;
+            let no_networks = format_args!("allow-file: {} has no networks", path.display());
+            if list.is_blank {
+                files.serves_nobody(path, &no_networks);
+            } else if list.networks.is_empty() {
+                files.warn(Effect::SomeRefused, &no_networks);
             }
             Some((path.clone(), list))
         });
         let denied = filter.deny_files.iter().filter_map(|path| {
-            Some((path.clone(), load("deny-file", path, files, parse_denied)?.0))
+            let list = match load("deny-file", path, files, parse_denied) {
+                Ok(Denied(list)) => list,
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                    files.fail(Effect::Substituted, &format_args!("{error}; it denies nobody"));
+                    Arc::new(NetworkList::parse("", "deny").ok()?)
+                }
+                Err(error) => {
+                    files.fail(Effect::SomeRefused, &error);
+                    return None;
+                }
+            };
+            Some((path.clone(), list))
         });
         Self { allowed: allowed.collect(), denied: denied.collect(), filter }
     }
@@ -53,6 +65,12 @@ impl Addresses {
         // Any client might be in a `deny-file` that has never been usable.
         self.denied.len() == self.filter.deny_files.len()
             && self.filter.allows(address, longest(&self.allowed), longest(&self.denied))
+    }
+
+    /// Whether a client is admitted unless it is denied.
+    pub(super) fn admits_others(&self) -> bool {
+        // An address for documentation (RFC 5737), which no inline list should single out.
+        self.filter.allows([203, 0, 113, 255].into(), None, None)
     }
 
     /// Returns the error for a client that is not allowed.
@@ -107,20 +125,22 @@ fn load<T: Clone + Send + Sync + 'static>(
     path: &Path,
     files: &FileLoader<'_>,
     parse: fn(&str) -> io::Result<T>,
-) -> Option<T> {
+) -> io::Result<T> {
     let parse = |bytes: io::Result<Vec<u8>>| {
         let parsed =
             bytes.and_then(|it| parse(&String::from_utf8_lossy(&keycore_files::utf8(&it))));
-        parsed.map_err(|error| io::Error::other(format!("{key}: {}: {error}", path.display())))
+        parsed.map_err(|error| {
+            io::Error::new(error.kind(), format!("{key}: {}: {error}", path.display()))
+        })
     };
-    let loaded = files.load(path, |path| keycore_files::read(path, MAX_FILE_SIZE), parse);
-    loaded.inspect_err(|error| files.fail(Effect::SomeRefused, error)).ok()
+    files.load(path, |path| keycore_files::read(path, MAX_FILE_SIZE), parse)
 }
 
 /// Rejects an empty file, which is what a failed download leaves.
 fn parse_denied(text: &str) -> io::Result<Denied> {
     if text.trim().is_empty() {
-        return Err(io::Error::other(
+        return Err(io::Error::new(
+            io::ErrorKind::UnexpectedEof,
             "it is empty (to deny nobody, write a comment like `# none`)",
         ));
     }

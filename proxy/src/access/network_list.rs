@@ -11,6 +11,8 @@ pub(super) struct NetworkList {
     pub(super) networks: NetworkSet,
     /// The first line whose entry is followed by a comment that starts with an address.
     pub(super) hidden_entry: Option<u32>,
+    /// Whether it lacks even a comment, as after a failed download.
+    pub(super) is_blank: bool,
 }
 
 impl NetworkList {
@@ -66,7 +68,11 @@ impl NetworkList {
             networks.push(network.parse().map_err(|_| invalid())?);
             hidden_entry = hidden_entry.or_else(|| next.parse::<Network>().ok().map(|_| number));
         }
-        Ok(Self { networks: NetworkSet::new(&networks), hidden_entry })
+        Ok(Self {
+            networks: NetworkSet::new(&networks),
+            hidden_entry,
+            is_blank: text.trim().is_empty(),
+        })
     }
 }
 

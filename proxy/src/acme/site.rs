@@ -28,6 +28,7 @@ use super::https::HttpsClient;
 use super::order::OrderFlow;
 use super::order_params::OrderParams;
 use super::renewal::{self, RenewalSuggestion, Window};
+use super::replacement::check_replacement;
 use super::revoked::is_revoked;
 use super::site_key::{self, SiteKey};
 use super::state::{Progress, SiteFiles};
@@ -35,12 +36,11 @@ use super::storage::{Storage, parse_chain};
 use super::{MAX_CONCURRENT_ORDERS, Observed, fingerprint, on_blocking_thread, random_fraction};
 use crate::certs::chain::Chain;
 use crate::certs::history::History;
-use crate::certs::validation::{self, Verdict};
 use crate::challenges::Challenges;
 use crate::config::{AcmeSettings, AcmeUrl, ChallengeKind, HostPattern, SiteAcmeSettings};
 use crate::metrics::AcmeMetrics;
 use crate::signing::engine_keys::algorithm;
-use crate::signing::{CertificateKeys, SharedObjects, Side};
+use crate::signing::{CertificateKeys, SharedObjects};
 
 /// Timeout for one attempt, from fetching the directory to storing the certificate.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -591,24 +591,8 @@ impl AcmeClient {
             if current.as_ref().is_some_and(|current| current.leaf() == chain.leaf()) {
                 return Err(AcmeError::AlreadyInstalled);
             }
-            let now = OffsetDateTime::now_utc();
-            // The trust store may be outdated, so a certificate is stored in time regardless. The
-            // proxy then still serves the current one for as long as it can.
-            if let Some(current) =
-                current.filter(|it| now + renewal::lifetime(it) / 6 < it.first_expiry())
-                && let Verdict::Refused { reason, change } = validation::judge(
-                    chain.certificates(),
-                    current.certificates(),
-                    None,
-                    Side::Server,
-                    now,
-                )
-                && !lacks_key
-                && !history.is_revoked(current.leaf())
-                && keys.has_confined_key(current.spki_sha256())?
-                && let Some(reason) = history.refuse(change, &reason)
-            {
-                return Err(AcmeError::Untrusted(reason));
+            if let Some(current) = current.filter(|_| !lacks_key) {
+                check_replacement(&chain, &current, &history, &*keys)?;
             }
             storage.install(certificates, &protected).map(|()| chain)
         };

@@ -47,6 +47,23 @@ pub struct ClientCertificates {
     dependencies: Arc<[Dependency]>,
 }
 
+/// The certificates of a client, leaf first, which only [`ClientCertificates::admit`] can vouch
+/// for. It is empty for a client without any.
+pub(crate) struct AdmittedChain<'a>(&'a [CertificateDer<'static>]);
+
+impl<'a> AdmittedChain<'a> {
+    pub(crate) const EMPTY: Self = Self(&[]);
+
+    #[cfg(test)]
+    pub(crate) fn for_test(chain: &'a [CertificateDer<'static>]) -> Self {
+        Self(chain)
+    }
+
+    pub(crate) fn certificates(&self) -> &'a [CertificateDer<'static>] {
+        self.0
+    }
+}
+
 /// An error in a site's client certificate settings.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -164,22 +181,23 @@ impl ClientCertificates {
         Arc::<Verifier>::clone(&self.verifier)
     }
 
-    /// Completes the verification after a handshake, in which the client has proven its key.
+    /// Returns the proof that a client's identity requires, after its handshake.
     ///
     /// rustls takes the chain of a resumed session from the ticket without verifying it, but it may
-    /// have expired since. A client whose CA has no usable list is also refused only here, so that
-    /// a mere copy of its certificate can't cause a finding.
-    pub(crate) fn admit(
+    /// have expired since. The lists are checked again too, so that the proof does not depend on
+    /// the verifier's deferred refusal.
+    pub(crate) fn admit<'a>(
         &self,
-        chain: Option<&[CertificateDer<'_>]>,
+        chain: Option<&'a [CertificateDer<'static>]>,
         is_resumed: bool,
-    ) -> Result<(), rustls::Error> {
-        match chain {
-            Some([leaf, intermediates @ ..]) if is_resumed || self.verifier.has_lists() => {
-                self.verifier.verify_authenticated(leaf, intermediates, UnixTime::now())
-            }
-            _ => Ok(()),
+    ) -> Result<AdmittedChain<'a>, rustls::Error> {
+        let chain = chain.unwrap_or_default();
+        if let [leaf, intermediates @ ..] = chain
+            && (is_resumed || self.verifier.has_lists())
+        {
+            self.verifier.verify_authenticated(leaf, intermediates, UnixTime::now())?;
         }
+        Ok(AdmittedChain(chain))
     }
 
     /// Whether a handshake with this chain, leaf first, would be accepted now. The chain is empty

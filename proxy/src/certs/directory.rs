@@ -2,7 +2,7 @@
 
 mod absent;
 mod cluster;
-mod replacement;
+pub(crate) mod replacement;
 mod sample;
 mod survey;
 

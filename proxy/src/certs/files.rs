@@ -7,7 +7,8 @@ use std::sync::Arc;
 use keycore_files::{FileStamp, MAX_CERTIFICATE_FILE};
 use keycore_wire::{KeyAlgorithm, SpkiSha256};
 use rustls::pki_types::SubjectPublicKeyInfoDer;
-use rustls::sign::CertifiedKey;
+use rustls::sign::{CertifiedKey, Signer, SigningKey};
+use rustls::{SignatureAlgorithm, SignatureScheme};
 use time::OffsetDateTime;
 
 use crate::certs::chain::{Chain, ChainError, abbreviate_names, parse};
@@ -17,7 +18,7 @@ use crate::config::HostPattern;
 use crate::file_loader::FileLoader;
 use crate::signing::engine_keys::algorithm;
 use crate::signing::keys::{KeyError, KeySource};
-use crate::signing::{BudgetedKey, Side};
+use crate::signing::{BudgetedKey, ProofError, Side};
 
 /// The certificates of one configuration, by file.
 #[derive(Default)]
@@ -242,6 +243,18 @@ impl LoadedCertificate {
         keys.state(&self.key)
     }
 
+    /// Records in `known` whether the key signs. See [`KnownKeys::prove`].
+    pub(crate) fn prove(
+        &self,
+        known: &KnownKeys,
+        keys: &dyn KeySource,
+        side: Side,
+        site: &str,
+    ) -> Result<(), ProofError> {
+        let Some(spki) = self.spki() else { return Ok(()) };
+        known.prove(keys, side, &spki, self.key, site).map(drop)
+    }
+
     /// Pairs `chain` with its key.
     pub(crate) fn new(
         chain: &Chain,
@@ -256,7 +269,20 @@ impl LoadedCertificate {
         {
             return Err(KeyError::Mismatch.into());
         }
-        Ok(Self {
+        Ok(Self::with_key(chain, certified_key, stamp))
+    }
+
+    /// Returns a certificate that is only compared with others. It can't be served.
+    pub(crate) fn without_key(chain: &Chain) -> Self {
+        Self::with_key(
+            chain,
+            CertifiedKey::new(chain.certificates().to_vec(), Arc::new(NoKey)),
+            None,
+        )
+    }
+
+    fn with_key(chain: &Chain, certified_key: CertifiedKey, stamp: Option<FileStamp>) -> Self {
+        Self {
             certified_key: Arc::new(certified_key),
             validity: chain.validity(),
             expiring_issuers: chain.expiring_issuers().into(),
@@ -265,11 +291,24 @@ impl LoadedCertificate {
             key: chain.spki_sha256(),
             algorithm: algorithm::from_spki(chain.spki()).ok(),
             stamp,
-        })
+        }
     }
 
     fn has_stamp(&self, stamp: Option<FileStamp>) -> bool {
         stamp.is_some() && self.stamp == stamp
+    }
+}
+
+#[derive(Debug)]
+struct NoKey;
+
+impl SigningKey for NoKey {
+    fn choose_scheme(&self, _: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
+        None
+    }
+
+    fn algorithm(&self) -> SignatureAlgorithm {
+        SignatureAlgorithm::Anonymous
     }
 }
 

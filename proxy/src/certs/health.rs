@@ -110,6 +110,7 @@ impl Problem {
             Self::EmptyDirectory(_) => "add a file HOST.pem, or remove the site",
             Self::EmptyRoot(_) => "restore or mount its files; if it needs none, use `respond:404`",
             Self::WeakSignature(_) => "have the CA issue it again with SHA-256",
+            Self::Stale { kind, .. } => stale_remedy(kind),
             Self::NoRevocationList(_) | Self::ClientsRefused(_) => {
                 "give client-crl a current list from each CA in a client's chain"
             }
@@ -243,6 +244,19 @@ impl fmt::Display for Problem {
             ),
             Self::ExpiresSoon(time) => write!(f, "the certificate expires on {}", time.date()),
         }
+    }
+}
+
+/// Returns the remedy for a replacement that was refused for this kind of problem.
+fn stale_remedy(label: &str) -> &'static str {
+    match Kind::ALL.into_iter().find(|kind| kind.label() == label) {
+        Some(Kind::BrokenChain) => {
+            "install the certificate with its own intermediates, or add its root to this machine's \
+             trust store or to ca.pem beside the file"
+        }
+        Some(kind) => kind.remedy(),
+        None if label == "unproven" => Kind::EngineDown.remedy(),
+        None => Kind::Stale.remedy(),
     }
 }
 

@@ -36,12 +36,18 @@ static ERROR_LOG: LazyLock<Throttle> = LazyLock::new(Throttle::new);
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct History {
     directory: Option<Arc<Path>>,
+    is_read_only: bool,
 }
 
 impl History {
     /// Uses the directory as it is.
     pub(crate) fn new(state_dir: &Path) -> Self {
-        Self { directory: Some(state_dir.join("served").into()) }
+        Self { directory: Some(state_dir.join("served").into()), is_read_only: false }
+    }
+
+    /// For commands that predict the proxy's decisions.
+    pub(crate) fn read_only(state_dir: &Path) -> Self {
+        Self { is_read_only: true, ..Self::new(state_dir) }
     }
 
     /// Creates the directory if that is possible.
@@ -73,6 +79,9 @@ impl History {
 
     /// Records served chains, each under its name. Also prunes the directory, at most once a day.
     pub(crate) fn record(&self, chains: Vec<(String, Arc<CertifiedKey>)>) {
+        if self.is_read_only {
+            return;
+        }
         let written = self.call(move |directory| {
             chains.iter().try_for_each(|(name, chain)| {
                 let pem: String =
@@ -102,7 +111,9 @@ impl History {
 
     pub(crate) fn forget(&self, name: &str) {
         let file = file_name(name);
-        let _may_be_missing = self.call(move |directory| fs::remove_file(directory.join(file)));
+        if !self.is_read_only {
+            let _may_be_missing = self.call(move |it| fs::remove_file(it.join(file)));
+        }
     }
 
     /// Whether `hsm-proxy acme revoke` has revoked this certificate.
@@ -114,19 +125,26 @@ impl History {
     /// Returns the message for a refused change, or `None` if the operator has accepted it.
     pub(crate) fn refuse(&self, change: ChangeId, reason: &str) -> Option<String> {
         let text = reason.to_owned();
+        let is_read_only = self.is_read_only;
         let is_accepted = self.call(move |directory| {
             let since = change.file(directory, "accepted").metadata().and_then(|it| it.modified());
             if since.is_ok_and(|it| it.elapsed().unwrap_or_default() < ACCEPTANCE_PERIOD) {
                 return Ok(true);
             }
-            write(&change.file(directory, "refused"), &text).map(|()| false)
+            if !is_read_only {
+                write(&change.file(directory, "refused"), &text)?;
+            }
+            Ok(false)
         });
         match is_accepted {
             Ok(true) => None,
             Ok(false) => Some(format!(
                 "{reason}; if your clients accept it, run `hsm-proxy accept {change}`"
             )),
-            Err(_) => Some(reason.to_owned()),
+            Err(_) => Some(format!(
+                "{reason}; if your clients accept it, restart the proxy: `hsm-proxy accept` needs \
+                 a writable acme.state-dir"
+            )),
         }
     }
 

@@ -4,22 +4,19 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use time::{Duration, OffsetDateTime};
+use time::OffsetDateTime;
 
-use crate::certs::chain::parse;
+use crate::certs::chain::Chain;
 use crate::certs::files::{CertificateError, LoadedCertificate};
-use crate::certs::health::{
-    KeyState, KnownKeys, Problem, is_issued_by, key_type_problem, missing_issuer,
-    uncovered_site_hosts,
-};
-use crate::certs::history::{ChangeId, History};
+use crate::certs::health::{KeyState, KnownKeys, Problem, key_type_problem, uncovered_site_hosts};
+use crate::certs::history::History;
 use crate::certs::interim::InterimCertificate;
+use crate::certs::ocsp;
+use crate::certs::replacement::{Decision, Judge};
 use crate::certs::retained::RetainedChain;
 use crate::certs::selection::Certificates;
-use crate::certs::validation::{self, Verdict};
 use crate::config::{HostPattern, SiteSettings};
 use crate::file_loader::{Effect, FileProblem};
-use crate::finding::Kind;
 use crate::signing::Side;
 
 /// A site's certificates from files, or the client certificate for an upstream.
@@ -59,29 +56,12 @@ pub(crate) struct RejectedReplacement {
 /// A certificate that could be served.
 #[derive(Clone)]
 pub(crate) struct Candidate {
-    side: Side,
+    pub(super) side: Side,
     pub(crate) certificate: Arc<LoadedCertificate>,
     pub(crate) name_problems: Vec<Problem>,
-}
-
-/// A certificate's impact on clients, for comparison: the severity of its worst problem, then the
-/// number of uncovered hosts.
-type Impact = (u8, usize);
-
-/// The minimum impact of a certificate whose key has not made a test signature yet.
-const UNTESTED_KEY_IMPACT: Impact = (1, 0);
-
-/// The least impact of a certificate that clients refuse for all hosts.
-const REFUSED_IMPACT: Impact = (2, 0);
-
-/// This long before a certificate expires, a replacement needs no valid path: the trust store may
-/// be outdated. It is at most a tenth of the lifetime.
-const LAST_RESORT_PERIOD: Duration = Duration::HOUR;
-
-/// Why a replacement is worse for clients. `kind` gives the cause in one word.
-pub(crate) struct Objection {
-    pub(crate) kind: &'static str,
-    pub(crate) reason: String,
+    pub(super) covers_a_host: bool,
+    /// Whether the site's OCSP response says so. Set only for a predecessor.
+    pub(super) is_revoked: bool,
 }
 
 impl SiteCertificates {
@@ -185,14 +165,12 @@ impl SiteCertificates {
         now: OffsetDateTime,
     ) -> bool {
         self.served.iter().any(|served| {
-            let candidate =
-                served.rejected.as_ref().and_then(|rejected| rejected.candidate.as_ref());
-            candidate.is_some_and(|candidate| {
-                let current = served.as_candidate(self.side);
-                let file = Some(&*served.path);
-                !candidate.awaits_proof(&current, keys, now)
-                    && candidate.clone().compare(&current, file, history, keys, now).is_ok()
-            })
+            let rejected = served.rejected.as_ref();
+            let Some(mut new) = rejected.and_then(|it| it.candidate.clone()) else { return false };
+            let judge = Judge { history, keys, file: Some(&served.path), now };
+            // The caller has tested the keys.
+            let decision = judge.decide(&mut new, &served.as_candidate(self.side), |_| Ok(()));
+            matches!(decision, Decision::Replace)
         })
     }
 
@@ -210,11 +188,21 @@ impl SiteCertificates {
 }
 
 impl ServedCertificate {
+    /// Returns the chain that is served instead of the one in the file, and why.
+    pub(crate) fn retained_chain(&self) -> Option<(Chain, &Problem)> {
+        let problem = &self.rejected.as_ref()?.problem;
+        let chain = Chain::from_der(self.certificate.certified_key.cert.clone(), &self.path);
+        Some((chain.ok()?, problem))
+    }
+
     fn as_candidate(&self, side: Side) -> Candidate {
         Candidate {
             side,
             certificate: Arc::clone(&self.certificate),
             name_problems: self.name_problems.clone(),
+            // Otherwise only a replacement without a key is refused, and that does not change.
+            covers_a_host: true,
+            is_revoked: false,
         }
     }
 }
@@ -226,12 +214,26 @@ impl Candidate {
         let site = site.filter(|_| !certificate.defects.is_leaf_misplaced);
         let name_problems =
             site.map(|site| uncovered_site_hosts(&certificate.names, site)).unwrap_or_default();
-        Self { side, certificate: Arc::clone(certificate), name_problems }
+        let covers_a_host = site.is_none_or(|site| name_problems.len() < site.host.len());
+        let certificate = Arc::clone(certificate);
+        Self { side, certificate, name_problems, covers_a_host, is_revoked: false }
+    }
+
+    /// Prepares a predecessor, which the `site`'s OCSP responses may have revoked. Blocks.
+    pub(crate) fn with_revocation(self, site: Option<&SiteSettings>) -> Self {
+        let chain = &self.certificate.certified_key.cert;
+        Self { is_revoked: site.is_some_and(|site| ocsp::is_revoked(site, chain)), ..self }
     }
 
     /// For a certificate that was looked up by its name.
     pub(crate) fn from_lookup(certificate: Arc<LoadedCertificate>) -> Self {
-        Self { side: Side::Server, certificate, name_problems: Vec::new() }
+        Self {
+            side: Side::Server,
+            certificate,
+            name_problems: Vec::new(),
+            covers_a_host: true,
+            is_revoked: false,
+        }
     }
 
     pub(crate) fn serve(
@@ -241,99 +243,6 @@ impl Candidate {
     ) -> ServedCertificate {
         let Self { certificate, name_problems, .. } = self;
         ServedCertificate { path: path.to_owned(), certificate, name_problems, rejected }
-    }
-
-    /// Whether this certificate's key must make a test signature before it replaces `current`.
-    pub(crate) fn awaits_proof(
-        &self,
-        current: &Self,
-        keys: &KnownKeys,
-        now: OffsetDateTime,
-    ) -> bool {
-        matches!(self.certificate.key_state(keys), KeyState::Unknown)
-            && current.impact(keys, now) < UNTESTED_KEY_IMPACT
-    }
-
-    /// Decides whether this certificate, from `file`, may replace `current`. Blocks.
-    pub(crate) fn compare(
-        &mut self,
-        current: &Self,
-        file: Option<&Path>,
-        history: &History,
-        keys: &KnownKeys,
-        now: OffsetDateTime,
-    ) -> Result<(), Objection> {
-        let old = &*current.certificate;
-        let new = Arc::clone(&self.certificate.certified_key);
-        if new.cert == old.certified_key.cert {
-            let LoadedCertificate { defects, expiring_issuers, .. } =
-                Arc::make_mut(&mut self.certificate);
-            expiring_issuers.clone_from(&old.expiring_issuers);
-            defects.is_issuer_trusted |= old.defects.is_issuer_trusted;
-            defects.gap.clone_from(&old.defects.gap);
-            return Ok(());
-        }
-        let tolerated = current.impact(keys, now);
-        let verdict = if tolerated < REFUSED_IMPACT {
-            validation::judge(&new.cert, &old.certified_key.cert, file, self.side, now)
-        } else {
-            Verdict::Unknown
-        };
-        if matches!(verdict, Verdict::Valid) {
-            self.note_valid_path(old, now);
-        }
-        let lifetime = old.validity.not_after - old.validity.not_before;
-        let has_time = old.usable_until(keys) - now > LAST_RESORT_PERIOD.min(lifetime / 10);
-        let worst = self.problems(keys, now).max_by_key(Problem::severity);
-        let (kind, reason, change) =
-            match (worst.filter(|_| self.impact(keys, now) > tolerated), verdict) {
-                (None, Verdict::Refused { reason, change }) if has_time => {
-                    (Kind::BrokenChain, reason, Some(change))
-                }
-                (None, _) => return Ok(()),
-                (Some(Problem::BrokenChain(reason)), Verdict::Refused { change, .. }) => {
-                    (Kind::BrokenChain, reason.to_string(), Some(change))
-                }
-                // No handshake could succeed, so there is nothing to accept.
-                (Some(it @ (Problem::Key(_) | Problem::LeafNotFirst)), _) => {
-                    (it.kind(), it.to_string(), None)
-                }
-                (Some(it), _) => (it.kind(), it.to_string(), Some(ChangeId::new(&new.cert[0]))),
-            };
-        let reason = match change {
-            _ if history.is_revoked(&old.certified_key.cert[0]) => None,
-            Some(change) => history.refuse(change, &reason),
-            None => Some(reason),
-        };
-        reason.map_or(Ok(()), |reason| Err(Objection { kind: kind.label(), reason }))
-    }
-
-    /// Updates the chain's defects, after it has proved to be a valid replacement for `old`.
-    fn note_valid_path(&mut self, old: &LoadedCertificate, now: OffsetDateTime) {
-        // The path does without the expired certificates. A leaf alone is too little evidence.
-        if old.certified_key.cert.len() > 1 && !self.certificate.expiring_issuers.is_empty() {
-            for issuer in &mut Arc::make_mut(&mut self.certificate).expiring_issuers {
-                issuer.is_required &= !issuer.expiry.has_expired(now.unix_timestamp());
-            }
-        }
-        let new = Arc::clone(&self.certificate.certified_key);
-        let mut issuers = old.certified_key.cert.iter().skip(1).filter_map(|it| parse(it).ok());
-        if self.certificate.defects.wrong_issuer.is_some() {
-            Arc::make_mut(&mut self.certificate).defects.is_issuer_trusted = true;
-        } else if let [leaf] = &new.cert[..]
-            && let Ok(leaf) = parse(leaf)
-            && !old.defects.is_issuer_trusted
-            && issuers.any(|it| !is_issued_by(&it, &it))
-        {
-            // The previous chain shows only the name of the issuer, which may not be a root.
-            Arc::make_mut(&mut self.certificate).defects.gap =
-                missing_issuer(&[&leaf]).map(Arc::from);
-        }
-    }
-
-    fn impact(&self, keys: &KnownKeys, now: OffsetDateTime) -> Impact {
-        let worst = self.problems(keys, now).map(|problem| problem.severity()).max();
-        (worst.unwrap_or(0), self.name_problems.len())
     }
 
     pub(crate) fn problems(

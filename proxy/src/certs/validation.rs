@@ -3,6 +3,8 @@
 //! The clients' roots are unknown. They are taken to be this machine's, or else the issuers at
 //! which the working chain ends. Of such an issuer, only the name may be known.
 
+mod names;
+
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,8 +15,7 @@ use rustls::pki_types::{
 use time::OffsetDateTime;
 use webpki::{ALL_VERIFICATION_ALGS, EndEntityCert, Error, KeyUsage, VerifiedPath};
 use x509_parser::asn1_rs::{Any, FromDer};
-use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::{AttributeTypeAndValue, X509Certificate, X509Name};
+use x509_parser::prelude::X509Certificate;
 
 use crate::certs::chain::{own_roots, parse};
 use crate::certs::health::{is_issued_by, is_public, linked, missing_issuer};
@@ -29,8 +30,10 @@ const UNKNOWN_KEY_ALGORITHM: AlgorithmIdentifier = AlgorithmIdentifier::from_sli
 /// How the clients of a chain would treat its replacement.
 #[derive(Debug)]
 pub(crate) enum Verdict {
-    /// It has a valid path to a root that they trust, or to another private CA.
+    /// It has a valid path to a root that they trust.
     Valid,
+    /// Its path is valid, but ends at another private CA. The text describes that.
+    Unverified(String),
     Refused {
         reason: String,
         change: ChangeId,
@@ -59,6 +62,24 @@ pub(crate) fn judge(
         &parse_all(&system),
         &parse_all(&own),
     )
+}
+
+/// Whether a chain leads to a root of this machine, or in `ca.pem` beside its `file`. Blocks.
+pub(super) fn is_trusted(
+    chain: &[CertificateDer<'_>],
+    file: Option<&Path>,
+    side: Side,
+    now: OffsetDateTime,
+) -> bool {
+    let chain = parse_all(chain);
+    let Some((leaf, others)) = chain.split_first() else { return false };
+    system_roots::refresh();
+    let mut roots = file.map(own_roots).unwrap_or_default();
+    roots.extend(chain.iter().flat_map(|it| system_roots::named(it.issuer())));
+    let roots = parse_all(&roots);
+    let anchors = roots.iter().filter(|it| is_issued_by(it, it)).map(Anchor::Root);
+    let verifier = Verifier { side, now, signatures: Signatures::Verified };
+    verifier.validate(&linked(leaf, others), anchors).is_ok()
 }
 
 /// Describes a constraint of its CAs that a server's chain violates, whichever root clients have.
@@ -99,19 +120,16 @@ enum Fault {
 impl Fault {
     /// Returns `None` where webpki supports less than other clients, as with X.509 version 1.
     fn from_webpki(error: &Error, path: &[&X509Certificate<'_>]) -> Option<Self> {
-        let constraints = path.iter().filter_map(|it| it.name_constraints().ok().flatten());
-        let mut subtrees = constraints
-            .flat_map(|it| [&it.value.permitted_subtrees, &it.value.excluded_subtrees])
-            .flatten()
-            .flatten();
         let mut extensions = path.iter().flat_map(|it| it.extensions());
         match error {
             Error::CertExpired { .. }
             | Error::CertNotValidYet { .. }
             | Error::InvalidCertValidity => Some(Self::Dates),
-            Error::NameConstraintViolation => subtrees
-                .all(|it| !matches!(it.base, GeneralName::DirectoryName(_) | GeneralName::URI(_)))
-                .then_some(Self::Names),
+            Error::NameConstraintViolation if names::is_violated(path) => Some(Self::Names),
+            // webpki has not run the checks that follow.
+            Error::NameConstraintViolation => {
+                path[1..].iter().any(|it| forbids_issuing(it)).then_some(Self::NotCa)
+            }
             Error::RequiredEkuNotFoundContext(_) => Some(Self::Usage),
             Error::PathLenConstraintViolated => Some(Self::Length),
             Error::EndEntityUsedAsCa => Some(Self::NotCa),
@@ -159,8 +177,10 @@ impl Verifier {
         // If the previous chain works, its clients need none of its expired certificates.
         let old_path = linked(old_leaf, old_others.iter().filter(|it| self.is_current(it)));
         let system = system.iter().filter(|it| self.is_current(it)).map(Anchor::Root);
-        let is_private =
-            matches!(self.side, Side::Client) || self.validate(&old_path, system.clone()).is_err();
+        // Many guides put a self-signed certificate among the machine's roots.
+        let is_private = matches!(self.side, Side::Client)
+            || is_issued_by(old_leaf, old_leaf)
+            || self.validate(&old_path, system.clone()).is_err();
         let own = own.iter().filter(|it| is_issued_by(it, it)).map(Anchor::Root);
         let mut anchors: Vec<_> = system.chain(own).collect();
         if self.validate(&old_path, anchors.clone()).is_err() {
@@ -169,13 +189,20 @@ impl Verifier {
                 return Verdict::Unknown;
             }
         }
-        let outcome = match self.validate(&path, anchors) {
-            Err(Fault::NoPath) if is_private && is_other_ca(&path, others, &old_path) => {
-                self.validate(&path, ends(&path))
+        let fault = match self.validate(&path, anchors) {
+            Ok(()) => return Verdict::Valid,
+            Err(Fault::NoPath) if is_private && !lacks_intermediate(&path, &old_path) => {
+                match self.validate(&path, ends(&path)) {
+                    // Clients pin a self-signed certificate, or don't verify it.
+                    Ok(()) if is_issued_by(leaf, leaf) && is_issued_by(old_leaf, old_leaf) => {
+                        return Verdict::Valid;
+                    }
+                    Ok(()) => return Verdict::Unverified(unknown_root(&path)),
+                    Err(fault) => fault,
+                }
             }
-            outcome => outcome,
+            Err(fault) => fault,
         };
-        let Err(fault) = outcome else { return Verdict::Valid };
         let missing = missing_issuer(&path).filter(|_| fault == Fault::NoPath);
         let from = old_path.last().unwrap_or(&old_leaf).issuer();
         let to = path.last().unwrap_or(&leaf).issuer();
@@ -203,13 +230,25 @@ impl Verifier {
                 }
             };
             if is_reached {
-                match self.verify(path, anchor).err().and_then(|it| Fault::from_webpki(&it, path)) {
+                match self.error(path, anchor).and_then(|it| Fault::from_webpki(&it, path)) {
                     Some(found) => fault = found,
                     None => return Ok(()),
                 }
             }
         }
         Err(fault)
+    }
+
+    /// Returns webpki's error for the path that clients would choose. webpki prefers the error of a
+    /// superfluous, expired certificate to that of name constraints which it may not support.
+    fn error(self, path: &[&X509Certificate<'_>], anchor: Anchor<'_>) -> Option<Error> {
+        let error = self.verify(path, anchor).err()?;
+        let mut current = vec![path[0]];
+        current.extend(path[1..].iter().filter(|it| self.is_current(it)));
+        match self.verify(&current, anchor) {
+            Err(violation @ Error::NameConstraintViolation) => Some(violation),
+            _ => Some(error),
+        }
     }
 
     fn verify(self, path: &[&X509Certificate<'_>], anchor: Anchor<'_>) -> Result<(), Error> {
@@ -238,9 +277,7 @@ impl Verifier {
             let mut used = path.iter().filter(|it| {
                 found.intermediate_certificates().any(|ca| ca.der().as_ref() == it.as_raw())
             });
-            if used
-                .any(|it| matches!(it.key_usage(), Ok(Some(usage)) if !usage.value.key_cert_sign()))
-            {
+            if used.any(|it| forbids_issuing(it)) {
                 return Err(Error::EndEntityUsedAsCa);
             }
             Ok(())
@@ -295,6 +332,10 @@ impl SignatureVerificationAlgorithm for AssumedValid {
     }
 }
 
+fn forbids_issuing(certificate: &X509Certificate<'_>) -> bool {
+    matches!(certificate.key_usage(), Ok(Some(usage)) if !usage.value.key_cert_sign())
+}
+
 /// Returns the roots in `path`, and the issuers that it lacks.
 fn ends<'a>(path: &[&'a X509Certificate<'a>]) -> Vec<Anchor<'a>> {
     let end = |&it: &&'a X509Certificate<'a>| {
@@ -306,43 +347,30 @@ fn ends<'a>(path: &[&'a X509Certificate<'a>]) -> Vec<Anchor<'a>> {
     path.iter().filter_map(end).collect()
 }
 
-/// Whether a `path` that misses the previous root belongs to another CA, rather than being
-/// incomplete. `others` has all certificates after the leaf.
-fn is_other_ca(
-    path: &[&X509Certificate<'_>],
-    others: &[X509Certificate<'_>],
-    old: &[&X509Certificate<'_>],
-) -> bool {
-    ends(path).into_iter().any(|end| {
-        let Anchor::IssuerOf(top) = end else { return true };
-        let is_mistaken = |ca: &X509Certificate<'_>| {
-            let is_of_old_ca = old.iter().any(|it| it.issuer().as_raw() == ca.issuer().as_raw());
-            let is_unused = path.iter().all(|it| it.as_raw() != ca.as_raw());
-            ca.subject().as_raw() == top.issuer().as_raw()
-                || (is_of_old_ca && is_unused && !is_issued_by(ca, ca))
-        };
-        // No verifier can tell whether an absent issuer is a root. But a CA usually numbers its
-        // intermediates, like "Issuing CA 2", and has "Root" in the name of its root.
-        let stem =
-            |name: &X509Name<'_>| name.to_string().replace(|it: char| !it.is_alphabetic(), "");
+/// Whether `path` ends below a CA that the `old` path shows to be an intermediate. The name
+/// identifies the CA, because it stays the same if the CA is renewed with a new key.
+fn lacks_intermediate(path: &[&X509Certificate<'_>], old: &[&X509Certificate<'_>]) -> bool {
+    if is_public(path[0]) {
+        // A public CA never issues from its root, but may drop the cross-signature of that.
+        return path.len() == 1;
+    }
+    let mut is_missing = false;
+    for end in ends(path) {
+        let Anchor::IssuerOf(top) = end else { continue };
         let mut intermediates = old.iter().skip(1).filter(|it| !is_issued_by(it, it));
-        let names_root = |name: &str| {
-            name.split(|it: char| !it.is_alphabetic()).any(|it| it.eq_ignore_ascii_case("root"))
-        };
-        let has_lost_all = others.is_empty()
-            && intermediates.clone().next().is_some()
-            && !top
-                .issuer()
-                .iter_common_name()
-                .flat_map(AttributeTypeAndValue::as_str)
-                .any(names_root);
-        // A public CA never issues from its root.
-        !is_public(top)
-            && !has_lost_all
-            && !intermediates.any(|it| stem(it.subject()) == stem(top.issuer()))
-            && !old.iter().any(|issuer| is_issued_by(top, issuer))
-            && !others.iter().filter(|it| it.is_ca()).any(is_mistaken)
-    })
+        is_missing |= intermediates.any(|it| it.subject().as_raw() == top.issuer().as_raw());
+    }
+    is_missing
+}
+
+/// Describes the end of a path that leads to no known root.
+fn unknown_root(path: &[&X509Certificate<'_>]) -> String {
+    let top = path[path.len() - 1];
+    format!(
+        "the chain now ends at \"{}\", and the proxy can't know whether that is a root that \
+         clients trust",
+        top.issuer()
+    )
 }
 
 fn parse_all<'a>(chain: &'a [CertificateDer<'a>]) -> Vec<X509Certificate<'a>> {

@@ -34,7 +34,10 @@ pub(crate) fn run(
             return Ok(ExitCode::SUCCESS);
         }
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            format!("the proxy has refused no change {id}; copy the identifier from its message")
+            format!(
+                "the proxy has refused no change {id}; reload it, and copy the identifier from its \
+                 message"
+            )
         }
         Err(error) => format!("{error}; run this command as the proxy's user (--as)"),
     };

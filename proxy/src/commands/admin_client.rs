@@ -4,11 +4,49 @@ use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
+use serde::Deserialize;
+
+use crate::config::Config;
+use crate::finding::{Kind, Severity};
+
 /// Timeout for requests to the admin listener.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum response size, far above that of any real report.
 const MAX_RESPONSE_LEN: u64 = 16 * 1024 * 1024;
+
+/// A part of `/status.json`.
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) struct Status {
+    pub(super) finding_count: usize,
+    pub(super) findings: Vec<StatusFinding>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct StatusFinding {
+    /// The proxy may be of another version, with other kinds.
+    pub(super) kind: String,
+    pub(super) subject: String,
+    pub(super) severity: Severity,
+    pub(super) cause: String,
+    pub(super) remedy: String,
+}
+
+pub(super) fn status(listener: SocketAddr) -> io::Result<Status> {
+    Ok(serde_json::from_str(&get(listener, "/status.json")?)?)
+}
+
+/// Returns the findings of one kind, if a proxy runs at this machine's `admin-listen`.
+pub(super) fn findings(config: &Config, kind: Kind) -> Vec<StatusFinding> {
+    let admin = config.proxy.admin_listen.filter(|it| super::check::may_have_proxy(*it));
+    let Some(Ok(Status { mut findings, .. })) = admin.map(status) else { return Vec::new() };
+    findings.retain(|it| it.kind == kind.label());
+    for finding in &mut findings {
+        finding.cause = finding.cause.replace(keycore_files::is_unprintable, " ");
+    }
+    findings
+}
 
 /// Returns the body of the response. Any status but 200 is an error.
 pub(super) fn get(listener: SocketAddr, path: &str) -> io::Result<String> {

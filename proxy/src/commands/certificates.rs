@@ -11,13 +11,18 @@ use keycore_wire::{ObjectFilter, SpkiSha256};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
+use super::admin_client;
 use super::service::Service;
 use crate::acme::{self, Renewal};
 use crate::certs::chain::{Chain, ChainError, issuer_name};
 use crate::certs::directory::host_from_file_name;
+use crate::certs::directory::replacement::retained_for_host;
 use crate::certs::files::pem_files;
-use crate::certs::health::uncovered_site_hosts;
+use crate::certs::health::{Problem, uncovered_site_hosts};
+use crate::certs::history::History;
+use crate::certs::served::{ServedCertificate, SiteCertificates};
 use crate::config::{Config, SiteSettings};
+use crate::finding::Kind;
 use crate::generation::SharedResources;
 use crate::process::control::Store;
 use crate::signing::engine_keys::EngineKeys;
@@ -49,6 +54,8 @@ struct Row {
     /// The file, or `cluster`.
     source: Option<String>,
     renewal: Renewal,
+    /// Why the row shows the previous certificate instead of the one in the file.
+    refusal: Option<String>,
 }
 
 enum Key {
@@ -63,20 +70,28 @@ pub(super) fn run(options: &Options) -> Result<ExitCode, Box<dyn Error>> {
     let config = options.service.enter()?.load()?;
     let config = Store::combine(&config).unwrap_or(Ok(config))?;
     let keys = EngineKeys::from_settings(&config.hsm, config.timeouts.sign)?;
-    let ordered = SharedResources::new(Arc::new(keys.share()))?.acme_certificates(&config);
+    let source: Arc<dyn KeySource> = Arc::new(keys.share());
+    let served = SharedResources::new(Arc::clone(&source))?.served_certificates(&config);
     let mut listing = Listing::default();
     for site in &config.sites {
-        if let Some(certificates) = ordered.get(site.name()) {
-            listing.add_ordered(&config, site, certificates.in_use().map(|(path, _)| path));
-        } else if let Some(directory) = site.cert.directory() {
-            listing.add_directory(directory);
+        let certificates = served.get(site.name());
+        if let Some(directory) = site.cert.directory() {
+            listing.add_directory(&config, site, directory, &source);
+        } else if let Some(certificates) = certificates.filter(|_| site.cert.is_acme()) {
+            listing.add_ordered(&config, site, certificates);
         } else {
             for path in config.certificate_files(site) {
-                listing.add_file(site.name(), &path, &Renewal::Manual);
+                listing.add_served(site.name(), &path, certificates, &Renewal::Manual);
                 let Ok(chain) = Chain::load(&path) else { continue };
                 let problems = uncovered_site_hosts(chain.names(), site).into_iter();
                 listing.errors.extend(problems.map(|it| format!("{}: {it}", path.display())));
             }
+        }
+    }
+    // Only the running proxy knows about a refusal if it can't store its certificates.
+    for finding in admin_client::findings(&config, Kind::Stale) {
+        if !listing.rows.iter().any(|row| row.site == finding.subject && row.refusal.is_some()) {
+            listing.errors.push(format!("{}: {}", finding.subject, finding.cause));
         }
     }
     if config.sites.iter().any(|site| site.cert.is_ordered_in_cluster()) {
@@ -98,16 +113,18 @@ pub(super) fn run(options: &Options) -> Result<ExitCode, Box<dyn Error>> {
 }
 
 impl Listing {
-    /// Adds an ACME site, which is served with the certificates in `files`.
-    fn add_ordered<'a>(
+    /// Adds an ACME site.
+    fn add_ordered(
         &mut self,
         config: &Config,
         site: &SiteSettings,
-        files: impl Iterator<Item = &'a Path>,
+        certificates: &SiteCertificates,
     ) {
         let renewal = acme::site_renewal(&config.acme, site);
         let before = self.rows.len();
-        files.for_each(|path| self.add_file(site.name(), path, &renewal));
+        for (path, _) in certificates.in_use() {
+            self.add_served(site.name(), path, Some(certificates), &renewal);
+        }
         if self.rows.len() == before {
             match Chain::load(&config.acme.certificate_file(site)) {
                 Err(error @ ChainError::Unreadable { .. }) if !is_missing(&error) => {
@@ -118,14 +135,26 @@ impl Listing {
         }
     }
 
-    fn add_directory(&mut self, directory: &Path) {
+    fn add_directory(
+        &mut self,
+        config: &Config,
+        site: &SiteSettings,
+        directory: &Path,
+        keys: &Arc<dyn KeySource>,
+    ) {
+        let history = History::read_only(&config.acme.state_dir);
         let files = pem_files(directory).unwrap_or_else(|error| {
             self.errors.push(format!("{}: {error}", directory.display()));
             Vec::new()
         });
         for path in files {
             if let Some(host) = path.file_name().and_then(|it| host_from_file_name(it.to_str()?)) {
-                self.add_file(host.as_str(), &path, &Renewal::Manual);
+                match retained_for_host(&history, site, &host, &path, keys) {
+                    Some((chain, problem)) => {
+                        self.add_retained(host.as_str(), &path, &chain, &problem, &Renewal::Manual);
+                    }
+                    None => self.add_file(host.as_str(), &path, &Renewal::Manual),
+                }
             }
         }
     }
@@ -153,6 +182,38 @@ impl Listing {
         self.errors.extend(listed.err().map(|it| format!("can't list the cluster's sites: {it}")));
     }
 
+    /// Adds the certificate that a site serves for the file at `path`.
+    fn add_served(
+        &mut self,
+        site: &str,
+        path: &Path,
+        certificates: Option<&SiteCertificates>,
+        renewal: &Renewal,
+    ) {
+        let mut served = certificates.into_iter().flat_map(|it| &it.served);
+        match served.find(|it| it.path == path).and_then(ServedCertificate::retained_chain) {
+            Some((chain, problem)) => self.add_retained(site, path, &chain, problem, renewal),
+            None => self.add_file(site, path, renewal),
+        }
+    }
+
+    /// Adds a `chain` that is served because the one in the file is refused.
+    fn add_retained(
+        &mut self,
+        site: &str,
+        path: &Path,
+        chain: &Chain,
+        problem: &Problem,
+        renewal: &Renewal,
+    ) {
+        self.add(site, Some(chain), Some(path.display().to_string()), renewal);
+        let refusal = problem.finding(site).to_string();
+        self.errors.push(format!("{site}: {refusal}"));
+        if let Some(row) = self.rows.last_mut() {
+            row.refusal = Some(refusal);
+        }
+    }
+
     fn add_file(&mut self, site: &str, path: &Path, renewal: &Renewal) {
         match Chain::load(path) {
             Ok(chain) => self.add(site, Some(&chain), Some(path.display().to_string()), renewal),
@@ -175,6 +236,7 @@ impl Listing {
             key: Key::NoCertificate,
             source,
             renewal: renewal.clone(),
+            refusal: None,
         });
     }
 
@@ -215,7 +277,8 @@ impl Row {
             Key::Found(label) => label,
         };
         let source = self.source.as_deref().unwrap_or("none yet");
-        [self.site.as_str(), issuer, &expires, key, source, &self.renewal.to_string()]
+        let mark = if self.refusal.is_some() { " (file refused)" } else { "" };
+        [self.site.as_str(), issuer, &expires, key, source, &format!("{}{mark}", self.renewal)]
             .map(|cell| cell.replace(keycore_files::is_unprintable, " "))
     }
 
@@ -233,6 +296,7 @@ impl Row {
             "key-found": is_found,
             "certificate": self.source,
             "renewal": self.renewal,
+            "refused": self.refusal,
         })
     }
 }

@@ -43,6 +43,7 @@ use outcome::{Entry, Rule, Section};
 
 pub(crate) use outcome::Outcome;
 pub use report::{Report, SiteReport};
+pub(super) use start::may_have_proxy;
 
 /// The subject of the findings that have no more specific one.
 const CONFIGURATION: &str = "configuration";
@@ -128,7 +129,7 @@ fn sections(config: &Config, keys: &EngineKeys, now: OffsetDateTime) -> Vec<Sect
         .iter()
         .filter_map(|upstream| Some((upstream, upstream.client_cert.as_ref()?)));
     let client_certs =
-        client_certs.map(|(upstream, path)| check_client_cert(upstream, path, keys, now));
+        client_certs.map(|(upstream, path)| check_client_cert(upstream, path, acme, keys, now));
     let plain = config.sites.iter().filter(|site| !site.has_tls()).map(site_section);
     let plain = plain.map(|it| Section { hosts: format!("{} (plain HTTP)", it.hosts), ..it });
     let devices = if config.needs_engines() { keys.query_devices() } else { Vec::new() };
@@ -228,12 +229,19 @@ fn site_section(site: &SiteSettings) -> Section {
 fn check_client_cert(
     upstream: &UpstreamSettings,
     path: &Path,
+    acme: &AcmeSites,
     keys: &EngineKeys,
     now: OffsetDateTime,
 ) -> Section {
     let hosts = format!("upstream {}", upstream.name);
     let mut report = Section { file: Some(path.to_owned()), ..Section::new(hosts) };
-    match Chain::load(path) {
+    let mut loaded = Chain::load(path);
+    if let Some((served, problem)) = acme.retained(&format!("upstream {}", upstream.label()), path)
+    {
+        report.add(problem);
+        loaded = Ok(served);
+    }
+    match loaded {
         Ok(chain) => {
             check_chain(Side::Client, &chain, path, upstream.name.as_str(), keys, now, &mut report);
         }
@@ -299,6 +307,10 @@ fn check_certificate(
     }
     let mut path = path;
     let mut loaded = Chain::load_for_site(path, config.is_cnsa2);
+    if let Some((served, problem)) = acme.retained(site.name(), path) {
+        report.add(problem);
+        loaded = Ok(served);
+    }
     if site.cert.is_acme() {
         let interim = acme.inspect(site, loaded.as_ref(), &mut report);
         if loaded.is_err() {

@@ -9,12 +9,14 @@ use std::sync::Arc;
 use http::header::{HOST, HeaderName, HeaderValue};
 use http::{Method, Request, Uri};
 
+use super::admin_client::{self, StatusFinding};
 use super::target::Selection;
 use crate::access::PasswordFiles;
 use crate::certs::selection::Certificates;
 use crate::config::{Config, ConfigError, HostHeader, ListenerKind, Places};
 use crate::file_loader::FileLoader;
 use crate::files::{ExposedFiles, FileCache};
+use crate::finding::Kind;
 use crate::http::headers::{ForgeryFilter, LoadBalancers};
 use crate::http::variables::RequestInfo;
 use crate::peers::client_identity::ClientIdentity;
@@ -28,6 +30,9 @@ use report::Report;
 
 /// The client without `--client`: an address for documentation (RFC 5737).
 const DEFAULT_CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+
+const AFTER_RESTART: &str = "the rest applies after a restart; until then, a running proxy uses \
+                             the last working value of a setting whose file is unusable";
 
 /// Options of `hsm-proxy explain`.
 #[derive(Debug, clap::Args)]
@@ -59,6 +64,8 @@ pub struct Explainer {
     sites: Sites,
     /// The problems with files that the sites need, each with the name of its site.
     problems: Vec<(String, Arc<str>)>,
+    /// The files and settings that the running proxy holds back, each with its owner.
+    held: Vec<StatusFinding>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -75,7 +82,9 @@ enum UsageError {
 
 /// Prints the explanation. An error is a usage error.
 pub(crate) fn run(options: Options) -> Result<(), Box<dyn std::error::Error>> {
-    let explainer = Explainer::new(options.selection.offline_target()?.in_its_directory()?.read()?);
+    let mut explainer =
+        Explainer::new(options.selection.offline_target()?.in_its_directory()?.read()?);
+    explainer.held = admin_client::findings(&explainer.config, Kind::StaleFile);
     if let Some(address) = options.listen
         && !explainer.listeners(&options.url).any(|other| other == address)
     {
@@ -141,7 +150,7 @@ impl Explainer {
         sites.set_passthroughs(Passthroughs::new(&config.passthroughs));
         sites.assign_listeners(&config, None);
         sites.load_balancers = LoadBalancers::from_settings(&config.proxy);
-        Self { config, places, sites, problems }
+        Self { config, places, sites, problems, held: Vec::new() }
     }
 
     /// Returns the output of `hsm-proxy explain` for a request with an absolute URI. Blocks.
@@ -202,8 +211,22 @@ impl Explainer {
             "" => report.add("site", site.name()),
             place => report.add("site", format_args!("{} ({place})", site.name())),
         }
-        for (_, problem) in self.problems.iter().filter(|(name, _)| name == site.name()) {
+        let own = self.problems.iter().filter(|(name, _)| name == site.name());
+        let shared = self.config.forwarded_files.iter().filter_map(|it| it.problem.as_deref());
+        let mut has_problem = false;
+        for problem in own.map(|it| &*it.1).chain(shared) {
             report.add("warning", problem);
+            has_problem = true;
+        }
+        for finding in &self.held {
+            // A shared table or an upstream may affect any site.
+            if finding.subject == site.name() || self.sites.named(&finding.subject).is_none() {
+                report.add("held", &finding.cause);
+                has_problem = true;
+            }
+        }
+        if has_problem {
+            report.add("note", AFTER_RESTART);
         }
         let is_plain = !has_tls && site.plain.applies_to(&connection);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;

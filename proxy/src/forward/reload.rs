@@ -132,7 +132,7 @@ impl ReloadTracker {
         }
         match &connection.identity {
             Some(identity) => (ReloadStatus::Current, Some(identity.clone())),
-            None => (ReloadStatus::Outdated, Some(ClientIdentity::from_chain(None))),
+            None => (ReloadStatus::Outdated, Some(ClientIdentity::anonymous().clone())),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Selects the certificates for a generation. A certificate file replaces the previous certificate
 //! only if it is no worse for clients.
 
-use std::cell::OnceCell;
-use std::collections::{BTreeMap, HashMap};
+use std::cell::{LazyCell, OnceCell};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,10 +17,9 @@ use crate::certs::files::{CertificateError, CertificateFiles, LoadedCertificate,
 use crate::certs::health::{KeyState, Problem, uncovered_site_hosts};
 use crate::certs::history::{History, host_entry};
 use crate::certs::interim::{CertificateIndex, InterimCertificate};
+use crate::certs::replacement::{Decision, Judge};
 use crate::certs::selection::{Certificates, NeverChosen};
-use crate::certs::served::{
-    Candidate, Objection, RejectedReplacement, ServedCertificate, SiteCertificates,
-};
+use crate::certs::served::{Candidate, RejectedReplacement, ServedCertificate, SiteCertificates};
 use crate::certs::{cnsa2, ocsp};
 use crate::config::{Config, Document, HostPattern, SiteSettings};
 use crate::file_loader::{Effect, FileLoader};
@@ -44,9 +43,25 @@ struct Purpose<'a> {
 }
 
 impl Generation {
-    /// Stores the chains that have changed since `previous`. Blocks.
-    pub(crate) fn record_certificates(&self, previous: Option<&Self>) {
+    /// Stores the chains that have changed since `previous`, and forgets those of the sites that
+    /// `config` has removed. Blocks.
+    pub(crate) fn record_certificates(&self, config: &Config, previous: Option<&Self>) {
         let known = previous.filter(|it| it.history == self.history).map(|it| &it.recorded);
+        // A site that now has another source of certificates continues the history of its hosts.
+        let hosts =
+            LazyCell::new(|| config.sites.iter().flat_map(host_entries).collect::<HashSet<_>>());
+        let mut names: Vec<_> = known.into_iter().flat_map(HashMap::keys).cloned().collect();
+        for (name, _) in previous.into_iter().flat_map(Self::directories) {
+            let site = previous.and_then(|it| it.sites.named(name)).into_iter();
+            names.extend(
+                site.flat_map(|it| it.hosts.iter().map(|host| host_entry(host, &it.listen))),
+            );
+        }
+        for name in names {
+            if !self.recorded.contains_key(&name) && !hosts.contains(&name) {
+                self.history.forget(&name);
+            }
+        }
         let changed = self.recorded.iter().filter(|(name, chain)| {
             known.and_then(|it| it.get(*name)).is_none_or(|it| it.cert != chain.cert)
         });
@@ -75,24 +90,19 @@ impl Generation {
                 self.history.forget(&host_entry(host, &old.listen));
                 return None;
             }
+            let prove =
+                |it: &LoadedCertificate| it.prove(known_keys, &**keys, Side::Server, site.name());
             let mut problem = None;
             for (path, mut new) in self.candidates(site, host, resources) {
-                let key = new.certificate.key;
-                if key != current.certificate.key
-                    && let Err(error) = known_keys.prove(
-                        &**keys,
-                        Side::Server,
-                        &new.certificate.spki()?,
-                        key,
-                        site.name(),
-                    )
-                {
-                    return Some(error.to_string());
+                let history = &self.history;
+                let judge = Judge { history, keys: known_keys, file: Some(&path), now };
+                match judge.decide(&mut new, &current, prove) {
+                    // One acceptable certificate is enough.
+                    Decision::Replace => return None,
+                    Decision::AwaitKey(reason) | Decision::Keep { reason, .. } => {
+                        problem = Some(format!("the new certificate for {host}: {reason}"));
+                    }
                 }
-                // One acceptable certificate is enough.
-                let objection =
-                    new.compare(&current, Some(&path), &self.history, known_keys, now).err()?;
-                problem = Some(format!("the new certificate for {host}: {}", objection.reason));
             }
             problem
         })
@@ -514,36 +524,31 @@ impl<'a> CertificateLoader<'a> {
         // With an empty file, a controller withdraws the certificate.
         let old = old.filter(|old| provided != Some("") && purpose.check(old, path).is_ok());
         let old = old.map(|old| Candidate::new(old, purpose.site));
-        let (mut candidate, old) = match (read, old) {
-            (Ok(read), old) => (Candidate::new(&read, purpose.site), old),
-            (Err(error), None) => return Err(error),
-            (Err(error), Some(old)) => {
+        let is_in_service = old.is_some();
+        let read = match read {
+            Ok(read) => read,
+            Err(error) => {
+                // An ACME site orders a replacement, and a controller may withdraw a certificate.
+                let may_use_copy = self.previous.is_none() && !is_acme && provided.is_none();
+                let copy = || self.earlier(path, purpose, None).filter(|_| may_use_copy);
+                let Some(old) = old.or_else(copy) else { return Err(error) };
                 return Ok(old.serve(path, Some(RejectedReplacement::unreadable(&error))));
             }
         };
-        let is_in_service = old.is_some();
-        let old = old.or_else(|| self.earlier(path, purpose, &candidate.certificate));
-        let is_revoked = |old: &Candidate| {
-            purpose.site.is_some_and(|it| ocsp::is_revoked(it, &old.certificate.certified_key.cert))
-        };
-        let Some(old) = old.filter(|old| {
-            !Arc::ptr_eq(&candidate.certificate, &old.certificate) && !is_revoked(old)
-        }) else {
+        let mut candidate = Candidate::new(&read, purpose.site);
+        let old = old.or_else(|| self.earlier(path, purpose, Some(&read)));
+        let Some(old) = old.filter(|old| !Arc::ptr_eq(&read, &old.certificate)) else {
             return Ok(candidate.serve(path, None));
         };
-        let engine_error = self.verify_key(&candidate.certificate, purpose);
+        let old = old.with_revocation(purpose.site);
+        let history = &self.history.clone();
         let keys = &self.resources.known_keys;
-        let now = OffsetDateTime::now_utc();
-        let (kind, reason) = match candidate.compare(&old, Some(path), &self.history, keys, now) {
-            Err(Objection { kind, reason }) => (kind, reason),
-            Ok(()) if is_in_service && candidate.awaits_proof(&old, keys, now) => {
-                let reason = engine_error.map(|error| error.to_string());
-                (
-                    "unproven",
-                    reason.unwrap_or_else(|| "no engine has signed with its key yet".into()),
-                )
-            }
-            Ok(()) => return Ok(candidate.serve(path, None)),
+        let judge = Judge { history, keys, file: Some(path), now: OffsetDateTime::now_utc() };
+        let prove = |it: &LoadedCertificate| self.verify_key(it, purpose);
+        let (kind, reason) = match judge.decide(&mut candidate, &old, prove) {
+            Decision::Keep { kind, reason } => (kind.label(), reason),
+            Decision::AwaitKey(reason) if is_in_service => ("unproven", reason),
+            Decision::AwaitKey(_) | Decision::Replace => return Ok(candidate.serve(path, None)),
         };
         let reason = format!("{}: {reason}", path.display()).into();
         let problem = Problem::Stale { kind, reason };
@@ -556,13 +561,13 @@ impl<'a> CertificateLoader<'a> {
         &self,
         path: &Path,
         purpose: Purpose<'_>,
-        new: &LoadedCertificate,
+        new: Option<&LoadedCertificate>,
     ) -> Option<Candidate> {
         let old = if let Some(previous) = self.previous {
             let site = purpose.site.filter(|site| site.cert.is_acme())?;
             let interim = &previous.site_certificates.get(site.name())?.interim;
             // Another certificate's names are no reason to hold back the site's own.
-            let is_complete = uncovered_site_hosts(&new.names, site).is_empty();
+            let is_complete = uncovered_site_hosts(&new?.names, site).is_empty();
             Arc::clone(&interim.iter().find(|it| is_complete && it.hosts == site.host)?.certificate)
         } else {
             self.history_names(purpose, path).iter().find_map(|name| {
@@ -570,7 +575,7 @@ impl<'a> CertificateLoader<'a> {
                 LoadedCertificate::new(&chain, None, &*self.resources.keys).ok().map(Arc::new)
             })?
         };
-        let is_other = old.certified_key.cert != new.certified_key.cert;
+        let is_other = new.is_none_or(|new| old.certified_key.cert != new.certified_key.cert);
         (is_other && purpose.check(&old, path).is_ok()).then(|| Candidate::new(&old, purpose.site))
     }
 
@@ -600,25 +605,19 @@ impl<'a> CertificateLoader<'a> {
         &mut self,
         certificate: &LoadedCertificate,
         purpose: Purpose<'_>,
-    ) -> Option<ProofError> {
+    ) -> Result<(), ProofError> {
         let SharedResources { keys, known_keys, .. } = self.resources;
         if let KeyState::Signs { .. } = certificate.key_state(known_keys) {
-            return None;
+            return Ok(());
         }
-        if self.engine_error.is_none() {
-            let proof = known_keys.prove(
-                &**keys,
-                purpose.side,
-                &certificate.spki()?,
-                certificate.key,
-                purpose.name,
-            );
-            if let Err(error @ ProofError::DeviceUnavailable(_)) = proof {
-                return Some(error);
-            }
-            self.engine_error = proof.err();
+        if let Some(error) = &self.engine_error {
+            return Err(error.clone());
         }
-        self.engine_error.clone()
+        let proof = certificate.prove(known_keys, &**keys, purpose.side, purpose.name);
+        if !matches!(proof, Err(ProofError::DeviceUnavailable(_))) {
+            self.engine_error = proof.clone().err();
+        }
+        proof
     }
 
     fn by_path(&self) -> &HashMap<&'a Path, &'a Arc<LoadedCertificate>> {
@@ -689,7 +688,7 @@ impl<'a> CertificateLoader<'a> {
     }
 }
 
-fn host_entries(site: &SiteSettings) -> impl Iterator<Item = String> {
+pub(super) fn host_entries(site: &SiteSettings) -> impl Iterator<Item = String> {
     site.host.iter().map(|host| host_entry(host, &site.listen))
 }
 

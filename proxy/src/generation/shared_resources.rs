@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use time::OffsetDateTime;
 
-use super::certificates::CertificateLoader;
+use super::certificates::{CertificateLoader, host_entries};
 use super::{Generation, StartError};
 use crate::access::{PasswordFiles, PasswordLoader, address_warnings};
 use crate::acme::AcmePlan;
@@ -19,7 +19,7 @@ use crate::certs::selection::Certificates;
 use crate::certs::served::SiteCertificates;
 use crate::challenges::Challenges;
 use crate::config::{Config, LogSettings, RouteRule, SiteSettings};
-use crate::file_loader::{Effect, FileLoader};
+use crate::file_loader::{Effect, FileLoader, FileProblem, LAST_GOOD_NOTE};
 use crate::finding::{Finding, Kind};
 use crate::http::alt_svc::AltSvc;
 use crate::http::headers::LoadBalancers;
@@ -113,6 +113,7 @@ impl SharedResources {
         let mut loader = CertificateLoader::new(self, previous, &file_loader, config);
         loader.history = History::open(&config.acme.state_dir);
         let mut errors = Vec::new();
+        report_forwarded_files(&mut loader, config, &mut errors);
         let upstreams = upstreams(&mut loader, config, &mut errors);
         let passwords = self.password_files.loader();
         let exposed = files::ExposedFiles::new(config);
@@ -123,7 +124,13 @@ impl SharedResources {
             Required::AllFiles => false,
             // A bad certificate must not hold back the controller's other changes.
             Required::OneSite if config.document().is_some() => true,
-            Required::OneSite => refusing < config.sites.len() + config.passthroughs.len(),
+            Required::OneSite => {
+                // What was a warning while the proxy ran must not keep it from starting again.
+                let mut hosts = config.sites.iter().flat_map(host_entries);
+                refusing < config.sites.len() + config.passthroughs.len()
+                    || (previous.is_none()
+                        && hosts.any(|it| loader.history.last_served(&it).is_some()))
+            }
             Required::Nothing => true,
         };
         if !is_enough && let Some(error) = errors.pop() {
@@ -234,6 +241,7 @@ impl SharedResources {
         let mut errors = Vec::new();
         let files = FileLoader::default();
         let mut loader = CertificateLoader::new(self, None, &files, config);
+        report_forwarded_files(&mut loader, config, &mut errors);
         let upstreams = upstreams(&mut loader, config, &mut errors);
         let mut sites = Sites::new();
         let passwords = self.password_files.loader();
@@ -256,17 +264,25 @@ impl SharedResources {
         errors
     }
 
-    /// Returns the certificates with which the sites with `cert = "acme"` would start, by name.
-    pub(crate) fn acme_certificates(
+    /// Returns the certificates from files with which the sites and upstreams would start, by name.
+    /// A running proxy serves the same ones, because it stores each that it serves. Blocks.
+    pub(crate) fn served_certificates(
         &self,
         config: &Config,
     ) -> BTreeMap<Box<str>, SiteCertificates> {
         let files = FileLoader::default();
         let mut loader = CertificateLoader::new(self, None, &files, config);
-        for site in config.sites.iter().filter(|site| site.cert.is_acme()) {
-            // Such a site starts even without a certificate.
+        loader.history = History::read_only(&config.acme.state_dir);
+        // Callers report the files that can't be loaded themselves.
+        for site in config.sites.iter().filter(|site| !site.cert.is_looked_up()) {
             let _ = loader.load_site(config, site);
         }
+        for upstream in &config.upstreams {
+            if let Some(path) = &upstream.client_cert {
+                let _ = loader.load_client_cert(&upstream.label(), path);
+            }
+        }
+        loader.sites.append(&mut loader.client_certs);
         loader.sites
     }
 
@@ -363,6 +379,29 @@ impl SharedResources {
         let found =
             self.handlers.iter().find(|(host, _)| settings.stream.is_none() && serves(host));
         found.map(|(_, handler)| handler)
+    }
+}
+
+/// Reports each `accept-forwarded-file` that could not be read with the configuration.
+fn report_forwarded_files(
+    loader: &mut CertificateLoader<'_>,
+    config: &Config,
+    errors: &mut Vec<StartError>,
+) {
+    for file in &config.forwarded_files {
+        let Some(problem) = &file.problem else { continue };
+        errors.push(StartError::NewFile(problem.clone()));
+        let (effect, note) = if file.networks.is_empty() {
+            let note = "nobody from it is trusted, so no client is admitted by its address, and \
+                        `deny` does not see the clients behind its load balancers";
+            (Effect::SomeRefused, note)
+        } else {
+            (Effect::Substituted, LAST_GOOD_NOTE)
+        };
+        let reason = format!("{problem}; {note}").into();
+        let table = loader.client_certs.entry("[proxy]".into());
+        let table = table.or_insert_with(|| SiteCertificates::new(Side::Client));
+        table.file_problems.push(FileProblem { effect, reason, is_error: true });
     }
 }
 

@@ -131,7 +131,7 @@ pub enum StartError {
     /// A reload adds or removes `[control]`.
     #[error("adding or removing [control] requires a restart")]
     ControlChanged,
-    /// A reload names a new file or directory that can't be used.
+    /// A file that all sites share can't be used.
     #[error("{0}")]
     NewFile(String),
     /// TLS can't be set up.

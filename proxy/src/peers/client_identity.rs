@@ -13,6 +13,7 @@ use x509_parser::prelude::X509Certificate;
 use x509_parser::x509::X509Name;
 
 use crate::certs::chain::{ip_address, parse};
+use crate::certs::client_auth::AdmittedChain;
 
 const CLIENT_CERT: HeaderName = HeaderName::from_static("client-cert");
 pub(crate) const VERIFIED: HeaderName = HeaderName::from_static("x-client-cert-verified");
@@ -31,11 +32,9 @@ pub struct ClientIdentity {
 }
 
 impl ClientIdentity {
-    /// Describes a client's verified certificate chain, leaf first. `certificates` is `None` if the
-    /// client sent none.
-    pub(crate) fn from_chain(certificates: Option<&[CertificateDer<'_>]>) -> Self {
-        let certificates = certificates.unwrap_or_default();
-        let chain = certificates.iter().map(|der| der.clone().into_owned()).collect();
+    pub(crate) fn from_chain(admitted: &AdmittedChain<'_>) -> Self {
+        let certificates = admitted.certificates();
+        let chain = certificates.into();
         let Some(leaf) = certificates.first() else {
             let headers = Arc::new([(VERIFIED, HeaderValue::from_static("NONE"))]);
             return Self { headers, chain };
@@ -67,7 +66,7 @@ impl ClientIdentity {
     /// Returns the identity of a client without a certificate.
     pub(crate) fn anonymous() -> &'static Self {
         static ANONYMOUS: LazyLock<ClientIdentity> =
-            LazyLock::new(|| ClientIdentity::from_chain(None));
+            LazyLock::new(|| ClientIdentity::from_chain(&AdmittedChain::EMPTY));
         &ANONYMOUS
     }
 
@@ -180,7 +179,8 @@ mod tests {
         params.distinguished_name.push(DnType::CommonName, "mallory,O=admins ");
         let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
         let mut headers = HeaderMap::new();
-        ClientIdentity::from_chain(Some(&[certificate.der().clone()])).write(&mut headers);
+        ClientIdentity::from_chain(&AdmittedChain::for_test(&[certificate.der().clone()]))
+            .write(&mut headers);
         assert_eq!(
             headers["x-client-cert-subject"],
             "CN=mallory\\,O\\=admins\\ ,O=Example \\C3\\A9"
@@ -195,7 +195,7 @@ mod tests {
         assert_eq!(der, **certificate.der());
 
         let mut headers = HeaderMap::new();
-        ClientIdentity::from_chain(None).write(&mut headers);
+        ClientIdentity::anonymous().write(&mut headers);
         assert_eq!(headers.len(), 1);
         assert_eq!(headers["x-client-cert-verified"], "NONE");
     }

@@ -168,7 +168,7 @@ impl ProxyBuilder {
         let count = worker_count(config);
         let Sockets { listening, listeners, admin, ports } =
             Sockets::open(config, count, &mut inherited)?;
-        generation.record_certificates(None);
+        generation.record_certificates(config, None);
         let admin_address = admin.as_ref().and_then(|listener| listener.local_addr().ok());
         if admin_address.is_some() {
             resources.metrics.enable_export();

@@ -5,6 +5,7 @@ mod request;
 mod sources;
 mod trigger;
 
+use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,7 +15,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::capacity::Capacity;
 use crate::config::{Config, Document, ListenerKind, ProxySettings};
-use crate::generation::{Generation, Required, SharedResources, StartError};
+use crate::generation::{Generation, Held, Reloaded, Required, SharedResources, StartError};
 use crate::quic::Port;
 use crate::upstream::EndpointMap;
 use crate::worker::{CloseSignal, WorkerCommand, listener};
@@ -65,9 +66,22 @@ struct State {
     initial: Config,
     /// The running configuration, without the controller's part, whose text is much smaller.
     current: Config,
+    /// The whole configuration that is served instead, while settings are `held` back.
+    effective: Option<Config>,
+    held: BTreeSet<Held>,
+    /// Whether the last configuration that was offered became `current`.
+    is_applied: bool,
     listening: Vec<Listening>,
     /// The UDP ports for HTTP/3.
     ports: Vec<Arc<Port>>,
+}
+
+/// Whether a configuration is offered for the first time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    First,
+    /// A repeated failure is not counted, and nothing is replaced unless a file was repaired.
+    Retry,
 }
 
 /// An address that the workers listen on.
@@ -104,7 +118,15 @@ impl Reloader {
             workers: parts.workers,
             controlled: Mutex::new(parts.controlled),
             document_files: Mutex::new(trigger::document_files(&initial, combined)),
-            state: Mutex::new(State { current: initial.clone(), initial, listening, ports }),
+            state: Mutex::new(State {
+                current: initial.clone(),
+                effective: None,
+                held: BTreeSet::new(),
+                is_applied: true,
+                initial,
+                listening,
+                ports,
+            }),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -113,9 +135,8 @@ impl Reloader {
     /// sites, certificates, timeouts, limits and addresses. Requests in flight and tunnels are not
     /// affected, and connecting clients are not dropped.
     ///
-    /// A file that can't be used keeps its last good version, or else fails only the site or route
-    /// that uses it. But if `config` adds it to a running site, the reload fails, unless it is for
-    /// the site's first login or `allow-file`.
+    /// A setting whose file can't be used keeps its last working value. If it has none, only the
+    /// site or route that uses the file fails.
     ///
     /// Blocks while loading files. Returns the changed configuration keys that take effect
     /// only after a restart.
@@ -124,13 +145,12 @@ impl Reloader {
     ///
     /// Returns a [`StartError`], leaving the previous configuration in effect.
     pub fn reload(&self, config: &Config) -> Result<Vec<&'static str>, StartError> {
-        self.inner.reload(Some(config), true)
+        self.inner.reload(Some(config), Attempt::First)
     }
 
-    /// Retries a configuration that failed earlier. A repeated failure is not counted in the
-    /// metrics.
+    /// Retries a configuration that failed earlier, or had settings held back.
     fn retry(&self, config: &Config) -> Result<Vec<&'static str>, StartError> {
-        self.inner.reload(Some(config), false)
+        self.inner.reload(Some(config), Attempt::Retry)
     }
 
     /// Reloads the running configuration, to pick up renewed certificate files, and those that
@@ -140,7 +160,7 @@ impl Reloader {
     ///
     /// The same as [`Self::reload`].
     pub(crate) fn reload_files(&self) -> Result<(), StartError> {
-        self.inner.reload(None, false).map(drop)
+        self.inner.reload(None, Attempt::First).map(drop)
     }
 
     /// Replaces the controller's part of the configuration. Blocks.
@@ -151,7 +171,13 @@ impl Reloader {
     pub(crate) fn reload_document(&self, document: Arc<Document>) -> Result<(), StartError> {
         let mut state = self.inner.state();
         let config = state.current.clone();
-        self.inner.replace(&mut state, config, Some(document), Required::Nothing)?;
+        self.inner.replace(
+            &mut state,
+            config,
+            Some(document),
+            Required::Nothing,
+            Attempt::First,
+        )?;
         self.inner.resources.metrics.reloads.files_reloaded();
         Ok(())
     }
@@ -174,6 +200,16 @@ impl Reloader {
     /// Returns the running configuration.
     pub(crate) fn configuration(&self) -> Config {
         self.inner.state().current.clone()
+    }
+
+    /// Returns the files of the configuration that is served, which may hold back settings.
+    fn files_in_use(&self) -> Vec<PathBuf> {
+        let state = self.inner.state();
+        trigger::paths(state.effective.as_ref().unwrap_or(&state.current))
+    }
+
+    fn holds_back_settings(&self) -> bool {
+        !self.inner.state().held.is_empty()
     }
 
     /// Returns the generation that serves new connections and requests.
@@ -242,19 +278,26 @@ impl Inner {
     fn reload(
         &self,
         config: Option<&Config>,
-        count_failure: bool,
+        attempt: Attempt,
     ) -> Result<Vec<&'static str>, StartError> {
         let mut state = self.state();
         let is_same_config = config.is_none();
         let config = config.cloned().unwrap_or_else(|| state.current.clone());
         let required = if is_same_config { Required::Nothing } else { Required::OneSite };
         let document = lock(&self.controlled).document.clone();
-        let outcome = self.replace(&mut state, config, document, required);
+        let before = self.generation.borrow().number;
+        let outcome = self.replace(&mut state, config, document, required, attempt);
+        if !is_same_config {
+            state.is_applied = outcome.is_ok();
+        }
         match &outcome {
+            Ok(_) if self.generation.borrow().number == before => {}
             // Reloading the running configuration doesn't bring it up to date with the file.
             Ok(_) if is_same_config => self.resources.metrics.reloads.files_reloaded(),
             Ok(restart) => self.resources.metrics.reloads.succeeded(!restart.is_empty()),
-            Err(_) if count_failure => self.resources.metrics.reloads.failed(),
+            Err(_) if attempt == Attempt::First && !is_same_config => {
+                self.resources.metrics.reloads.failed();
+            }
             Err(_) => {}
         }
         outcome
@@ -266,6 +309,7 @@ impl Inner {
         local: Config,
         document: Option<Arc<Document>>,
         required: Required,
+        attempt: Attempt,
     ) -> Result<Vec<&'static str>, StartError> {
         if local.control.is_some() != state.initial.control.is_some() {
             return Err(StartError::ControlChanged);
@@ -274,18 +318,25 @@ impl Inner {
         let combined = combined.transpose().map_err(StartError::Document)?;
         let config = combined.as_ref().unwrap_or(&local);
         let previous = Arc::clone(&self.generation.borrow());
-        let generation = self.resources.generation(config, Some(&previous), required)?;
-        if !matches!(required, Required::Nothing) {
-            let running = document.as_ref().and_then(|it| state.current.with_document(it).ok());
-            let running = running.as_ref().unwrap_or(&state.current);
-            let rejection = generation.check_new_files(config, running, &previous, &self.resources);
-            if let Some(rejection) = rejection {
-                if let Some(partial) = rejection.partial {
-                    self.replace(state, partial, None, Required::Nothing)?;
-                }
-                return Err(rejection.error);
+        let is_edit = !matches!(required, Required::Nothing);
+        let Reloaded { generation, effective, held } = if let Some(running) = &state.effective {
+            self.resources.reload(config, running, &previous, required)?
+        } else if is_edit || config.lacks_load_balancers() {
+            let mut running = document.as_ref().and_then(|it| state.current.with_document(it).ok());
+            if let Some(running) = &mut running {
+                // Adding the document has read these files again.
+                running.forwarded_files.clone_from(&state.current.forwarded_files);
             }
+            let running = running.as_ref().unwrap_or(&state.current);
+            self.resources.reload(config, running, &previous, required)?
+        } else {
+            let generation = self.resources.generation(config, Some(&previous), required)?;
+            Reloaded { generation, effective: None, held: BTreeSet::new() }
+        };
+        if attempt == Attempt::Retry && !held.is_empty() && held == state.held && state.is_applied {
+            return Ok(needs_restart(&state.initial, &local));
         }
+        let config = effective.as_ref().unwrap_or(config);
         let mut closed = state.listening.clone();
         let mut listening = Vec::new();
         let mut opened: Vec<(TcpListener, ListenerKind)> = Vec::new();
@@ -317,7 +368,7 @@ impl Inner {
             });
         }
         // From here on nothing can fail.
-        generation.record_certificates(Some(&*previous));
+        generation.record_certificates(config, Some(&*previous));
         for warning in &generation.warnings {
             tracing::warn!("{warning}");
         }
@@ -346,6 +397,8 @@ impl Inner {
         state.listening = listening;
         let restart = needs_restart(&state.initial, &local);
         state.current = local;
+        state.effective = effective;
+        state.held = held;
         Ok(restart)
     }
 

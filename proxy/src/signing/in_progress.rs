@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use rustls::SignatureScheme;
+use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
 use tokio::task::futures::TaskLocalFuture;
 
@@ -30,6 +31,8 @@ pub(crate) struct InProgress {
     /// Set if the client offers no TLS 1.3, on sites that prefer ML-DSA. rustls does not pass the
     /// version to the certificate resolver.
     pub(crate) lacks_tls13: Cell<bool>,
+    /// The client's certificates, if it is to be refused as soon as it has proven its key.
+    pub(crate) refused_chain: Cell<Vec<CertificateDer<'static>>>,
     /// The engine that signed, once one has.
     signed_by: RefCell<Option<Arc<str>>>,
     /// How long that engine took for the signature, if it reports that.
@@ -112,6 +115,7 @@ impl InProgress {
             site,
             certificate,
             lacks_tls13: Cell::new(false),
+            refused_chain: Cell::default(),
             signed_by,
             engine_time,
             signature,

@@ -77,7 +77,12 @@ impl SiteBuilder<'_> {
         site.identity_headers = self.identity_headers(settings);
         site.has_tls = settings.has_tls();
         let handling = Arc::new(settings.handling());
-        let routes = self.routes(settings, &handling)?;
+        let routes = if self.config.lacks_load_balancers() {
+            let rules: Vec<_> = self.rules.iter().map(|rule| for_all_clients(rule)).collect();
+            SiteBuilder { rules: &rules, ..self }.routes(settings, &handling)?
+        } else {
+            self.routes(settings, &handling)?
+        };
         let describe_site =
             |routes: Routes| routes.with_site(site.upstream.clone(), Arc::clone(&handling));
         let exceptions = self.plain_exceptions(settings, routes.entries())?;
@@ -121,7 +126,12 @@ impl SiteBuilder<'_> {
     }
 
     fn access(self, settings: &SiteSettings) -> Option<Box<AccessControl>> {
-        AccessControl::from_settings(settings, self.upstreams, self.passwords, self.files)
+        let mut access =
+            AccessControl::from_settings(settings, self.upstreams, self.passwords, self.files)?;
+        if self.config.lacks_load_balancers() {
+            access.distrust_addresses();
+        }
+        Some(access)
     }
 
     fn routes(self, site: &SiteSettings, of_site: &Arc<Handling>) -> Result<Routes, PatternError> {
@@ -142,6 +152,9 @@ impl SiteBuilder<'_> {
             entry.handling = (!rule.reroute).then(|| shared.unwrap_or_else(|| Arc::new(handling)));
             entry.policy.insert(self.policy(&settings)).restores_prefix = rule.restore_prefix;
             entry.access = self.access(&settings);
+            if self.config.lacks_load_balancers() && !rule.match_clients.is_empty() {
+                entry.access = Some(AccessControl::without_address());
+            }
             entry.serves_plain = settings.serves_plain();
             entry.body_limit = self.body_limit(&settings);
             entry.lowers_body_limit = entry.body_limit < self.body_limit(site);
@@ -203,6 +216,16 @@ impl SiteBuilder<'_> {
             _ => unreachable!("clippy checks that every variant has an arm"),
         }
     }
+}
+
+/// Makes `match-clients` match everybody, so that nobody escapes the route's refusal.
+fn for_all_clients(rule: &RouteRule) -> Cow<'_, RouteRule> {
+    let mut rule = Cow::Borrowed(rule);
+    if !rule.match_clients.is_empty() {
+        rule.to_mut().match_clients =
+            ["0.0.0.0/0", "::/0"].into_iter().flat_map(str::parse).collect();
+    }
+    rule
 }
 
 /// Returns a rate limiter. The previous one is reused if the rate is unchanged, so that a reload

@@ -4,7 +4,7 @@ mod set;
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use schemars::JsonSchema;
@@ -140,8 +140,29 @@ pub(super) fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Net
     }
 }
 
+/// A file of `accept-forwarded-file`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+#[doc(hidden)]
+pub struct ForwardedFile {
+    pub path: PathBuf,
+    pub networks: Vec<Network>,
+    /// Why it can't be used. Any `networks` are then those of an earlier version.
+    pub problem: Option<String>,
+}
+
+impl ForwardedFile {
+    pub(super) fn read(path: &Path) -> Self {
+        let (networks, problem) = match read(path) {
+            Ok(networks) => (networks, None),
+            Err(error) => (Vec::new(), Some(error.to_string())),
+        };
+        Self { path: path.to_owned(), networks, problem }
+    }
+}
+
 /// Reads a file of `accept-forwarded-file`. Errors quote nothing, since a wrong file may be secret.
-pub(super) fn read(path: &Path) -> Result<Vec<Network>, super::ConfigError> {
+fn read(path: &Path) -> Result<Vec<Network>, super::ConfigError> {
     let source = super::source::Source::read(path)?;
     let error = |message| source.error(None, format!("accept-forwarded-file: {message}"));
     let entries = source.text.lines().map(|line| line.split('#').next().unwrap_or(line).trim());

@@ -112,15 +112,15 @@ fn tls_violation(site: &SiteSettings) -> Option<&'static str> {
 /// Returns the reason why a site, or one of its routes, can't have this value of `plain`.
 fn violation(config: &Config, site: &SiteSettings, plain: Plain) -> Option<&'static str> {
     let has_listener = || config.proxy.redirect_listen.iter().any(|&it| site.listens_on(it));
+    let has_load_balancers =
+        !config.proxy.accept_forwarded_from.is_empty() || !config.forwarded_files.is_empty();
     match plain {
         Plain::Serve if site.client_auth == Some(ClientAuth::Require) => Some(CERTIFICATE_REQUIRED),
         Plain::Serve if !has_listener() => Some(NO_LISTENER),
-        Plain::Redirect if !site.has_tls() && config.proxy.accept_forwarded_from.is_empty() => {
-            Some(
-                "plain = \"redirect\" needs `cert`, or a load balancer in \
+        Plain::Redirect if !site.has_tls() && !has_load_balancers => Some(
+            "plain = \"redirect\" needs `cert`, or a load balancer in \
                  proxy.accept-forwarded-from that serves HTTPS",
-            )
-        }
+        ),
         Plain::Serve | Plain::Redirect => None,
     }
 }

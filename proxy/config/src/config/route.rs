@@ -263,6 +263,33 @@ impl RouteRule {
         settings
     }
 
+    /// Makes this a route of `site`.
+    #[doc(hidden)]
+    pub fn bind_to(&mut self, site: &SiteSettings) {
+        self.site = site.host.first().cloned();
+        self.listen = site.listen.first().copied();
+    }
+
+    /// Whether both routes have the same path and conditions.
+    #[doc(hidden)]
+    pub fn matches_same_requests(&self, other: &Self) -> bool {
+        self.path() == other.path()
+            && self.path_match == other.path_match
+            && self.suffix == other.suffix
+            && self.pattern == other.pattern
+            && self.ignore_case == other.ignore_case
+            && self.except_pattern == other.except_pattern
+            && self.hosts == other.hosts
+            && self.share == other.share
+            && self.methods == other.methods
+            && self.match_headers == other.match_headers
+            && self.match_query == other.match_query
+            && self.match_cookies == other.match_cookies
+            && self.match_uri == other.match_uri
+            && self.match_clients == other.match_clients
+            && self.scheme == other.scheme
+    }
+
     /// Returns the same route as [`RouteSettings`], if that can express it.
     fn to_simple(&self) -> Option<RouteSettings> {
         let simple = RouteSettings {

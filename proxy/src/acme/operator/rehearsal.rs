@@ -4,7 +4,6 @@ use std::error::Error;
 use std::sync::Arc;
 
 use keycore_wire::{Attribute, Attributes, KeyTemplate, PublicKeyReply};
-use time::OffsetDateTime;
 use tokio::time::timeout;
 
 use super::Operator;
@@ -12,14 +11,14 @@ use crate::acme::cluster::ClusterHosts;
 use crate::acme::error::AcmeError;
 use crate::acme::order::OrderFlow;
 use crate::acme::renew_now::find;
+use crate::acme::replacement::check_replacement;
 use crate::acme::site::{ATTEMPT_TIMEOUT, AcmeSite, check_issued, sort_chain};
 use crate::acme::storage::parse_chain;
 use crate::acme::{RenewError, fingerprint, ordering_site, random_fraction};
 use crate::certs::chain::Chain;
-use crate::certs::validation::{self, Verdict};
+use crate::certs::history::History;
 use crate::challenges::Challenges;
 use crate::config::{AcmeSettings, AcmeUrl, ChallengeKind, Config, HostPattern, SiteAcmeSettings};
-use crate::signing::Side;
 use crate::signing::keys::KeySource;
 
 /// The staging environment of the default CA.
@@ -92,17 +91,9 @@ impl Rehearsal {
         // The key is deleted with its session anyway.
         let _ = engines.delete(key.info.id);
         let chain = check_issued(&issued?, &key, &self.hosts)?;
-        let now = OffsetDateTime::now_utc();
-        if let Some(current) = self.current.filter(|_| settings.directory == configured)
-            && let Verdict::Refused { reason, .. } = validation::judge(
-                chain.certificates(),
-                current.certificates(),
-                None,
-                Side::Server,
-                now,
-            )
-        {
-            return Err(AcmeError::Untrusted(reason).into());
+        if let Some(current) = self.current.filter(|_| settings.directory == configured) {
+            let history = History::read_only(&settings.state_dir);
+            check_replacement(&chain, &current, &history, &*engines)?;
         }
         Ok(settings.directory)
     }

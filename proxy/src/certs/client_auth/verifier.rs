@@ -19,6 +19,7 @@ use x509_parser::extensions::GeneralName;
 use super::revocation::{ListError, MAX_LIST_ERRORS, Refusal, Revocations};
 use crate::certs::chain::parse;
 use crate::certs::health::{Dependency, Problem};
+use crate::signing::in_progress;
 use hsm_proxy_config::trust::pinned::{self, PinnedCertificates};
 
 /// Verifies client certificates against trust anchors. Also accepts a certificate that is itself an
@@ -87,6 +88,13 @@ impl Verifier {
             }
         }
         Ok(result?)
+    }
+
+    /// Refuses a client whose refusal has waited for the proof of its key.
+    fn finish_refusal(&self) -> Result<(), Error> {
+        let chain = in_progress::current().map(|it| it.refused_chain.take()).unwrap_or_default();
+        let Some((leaf, intermediates)) = chain.split_first() else { return Ok(()) };
+        self.verify_authenticated(leaf, intermediates, UnixTime::now())
     }
 
     /// Returns the problems of CAs that have no usable list.
@@ -210,10 +218,16 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        match self.verify(end_entity, intermediates, now) {
-            // `ClientCertificates::admit` refuses and reports it once the client is authenticated.
-            Err(Refusal::NoUsableList(error)) if !self.revocations.foresees(&error) => {}
-            result => result?,
+        match (self.verify(end_entity, intermediates, now), in_progress::current()) {
+            // The next message is refused instead, once its signature shows that the client has the
+            // key. Otherwise a mere copy of a certificate could cause a critical finding.
+            (Err(Refusal::NoUsableList(error)), Some(handshake))
+                if !self.revocations.foresees(&error) =>
+            {
+                let chain = [end_entity].into_iter().chain(intermediates);
+                handshake.refused_chain.set(chain.map(|it| it.clone().into_owned()).collect());
+            }
+            (result, _) => result?,
         }
         Ok(ClientCertVerified::assertion())
     }
@@ -224,7 +238,8 @@ impl ClientCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        pinned::verify_tls12_signature(message, cert, dss, &self.algorithms)
+        let valid = pinned::verify_tls12_signature(message, cert, dss, &self.algorithms)?;
+        self.finish_refusal().map(|()| valid)
     }
 
     fn verify_tls13_signature(
@@ -233,7 +248,8 @@ impl ClientCertVerifier for Verifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        pinned::verify_tls13_signature(message, cert, dss, &self.algorithms)
+        let valid = pinned::verify_tls13_signature(message, cert, dss, &self.algorithms)?;
+        self.finish_refusal().map(|()| valid)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -6,9 +6,11 @@ use std::sync::{Arc, PoisonError};
 use time::OffsetDateTime;
 
 use super::{CertificateDirectory, LookupError, LookupResult, file_name};
+use crate::certs::chain::Chain;
 use crate::certs::files::LoadedCertificate;
-use crate::certs::health::{KeyState, KnownKeys};
+use crate::certs::health::{KnownKeys, Problem};
 use crate::certs::history::{History, host_entry};
+use crate::certs::replacement::{Decision, Judge};
 use crate::certs::served::Candidate;
 use crate::config::{HostPattern, SiteSettings};
 use crate::signing::Side;
@@ -60,6 +62,33 @@ impl CertificateDirectory {
     }
 }
 
+/// Returns the stored chain that a proxy serves for `host` instead of the one in `file`, and why.
+/// `history` must be read-only. Blocks.
+pub(crate) fn retained_for_host(
+    history: &History,
+    site: &SiteSettings,
+    host: &HostPattern,
+    file: &Path,
+    keys: &Arc<dyn KeySource>,
+) -> Option<(Chain, Problem)> {
+    let name = host_entry(host, &site.listen);
+    let stored = history.last_served(&name)?;
+    let new = LoadedCertificate::for_host(&Chain::load(file).ok()?, file, host, &**keys).ok()?;
+    let mut replacement = Replacement {
+        host: host.clone(),
+        file: Some(file.to_owned()),
+        keys: Arc::clone(keys),
+        history: history.clone(),
+        previous: None,
+    };
+    match replacement.apply(Some(Arc::new(new)), name) {
+        Err(LookupError::Unusable(reason)) => {
+            Some((stored, Problem::Stale { kind: "refused", reason }))
+        }
+        _ => None,
+    }
+}
+
 struct Replacement {
     host: HostPattern,
     /// `None` in the cluster.
@@ -92,30 +121,17 @@ impl Replacement {
         let mut new = Candidate::from_lookup(new);
         let now = OffsetDateTime::now_utc();
         if let Some(old) = self.previous.clone().filter(|it| now <= it.validity.not_after) {
-            let refused = |reason: &str| {
-                LookupError::Unusable(format!("{}: {reason}", origin.display()).into())
-            };
-            let known = KnownKeys::default();
+            let keys = &KnownKeys::default();
+            let judge = Judge { history: &self.history, keys, file: self.file.as_deref(), now };
             let prove = |it: &LoadedCertificate| {
-                Some(known.prove(
-                    &*self.keys,
-                    Side::Server,
-                    &it.spki()?,
-                    it.key,
-                    self.host.as_str(),
-                ))
+                it.prove(keys, &*self.keys, Side::Server, self.host.as_str())
             };
-            let has_new_key = new.certificate.key != old.key;
-            if has_new_key && let Some(Err(error)) = prove(&new.certificate) {
-                return Err(refused(&error.to_string()));
-            }
-            let old = Candidate::from_lookup(old);
-            if let Err(objection) =
-                new.compare(&old, self.file.as_deref(), &self.history, &known, now)
-                && !(has_new_key
-                    && matches!(prove(&old.certificate), Some(Ok(KeyState::Unusable(_)))))
+            if let Decision::AwaitKey(reason) | Decision::Keep { reason, .. } =
+                judge.decide(&mut new, &Candidate::from_lookup(old), prove)
             {
-                return Err(refused(&objection.reason));
+                return Err(LookupError::Unusable(
+                    format!("{}: {reason}", origin.display()).into(),
+                ));
             }
         }
         self.history.record(vec![(name, Arc::clone(&new.certificate.certified_key))]);

@@ -68,6 +68,11 @@ impl KnownKeys {
         Ok(state)
     }
 
+    /// Records a state that is known without a test signature.
+    pub(crate) fn set(&self, key: SpkiSha256, state: KeyState) {
+        self.lock().insert(key, state);
+    }
+
     /// Returns the label that the key had at the last [lookup](Self::look_up).
     pub(crate) fn label(&self, key: &SpkiSha256) -> Option<KeyLabel> {
         self.labels().get(key).cloned()

@@ -17,15 +17,18 @@ use rcgen::{
 use time::{Duration, OffsetDateTime};
 
 use crate::certs::chain::Chain;
-use crate::certs::directory::tests::AllKeys;
 use crate::certs::files::LoadedCertificate;
-use crate::certs::health::KnownKeys;
+use crate::certs::health::{KeyState, KnownKeys};
 use crate::certs::history::{History, prune, revocation_marker};
+use crate::certs::replacement::{Decision, Judge};
 use crate::certs::served::Candidate;
+use crate::config::Config;
+use crate::finding::Kind;
 use crate::signing::Side;
 use Edit::{
-    BadSignature, ClientsOnly, CriticalExtension, Excluded, Expired, ExpiredTwin, Future, Missing,
-    NoCertSign, NotCa, PathLength, Permitted, Plain, Rekeyed,
+    BadSignature, ClientsOnly, CriticalExtension, Excluded, ExcludedMail, ExcludedSubject, Expired,
+    ExpiredTwin, Future, Mail, Missing, NoCertSign, NotCa, PathLength, Permitted, Plain, Rekeyed,
+    ServersOnly,
 };
 
 /// A change to an intermediate certificate.
@@ -45,6 +48,11 @@ enum Edit {
     PathLength(u8),
     Permitted(&'static str),
     Excluded(&'static str),
+    /// Permits a domain for DNS names, and one for email addresses.
+    Mail(&'static str, &'static str),
+    ExcludedMail(&'static str),
+    ExcludedSubject,
+    ServersOnly,
 }
 
 const EDITS: &[Edit] = &[
@@ -64,6 +72,14 @@ const EDITS: &[Edit] = &[
     Permitted("b.test"),
     Excluded("a.test"),
     Excluded("b.test"),
+    Mail("a.test", "a.test"),
+    Mail("a.test", "ops@a.test"),
+    Mail("a.test", ".a.test"),
+    Mail("b.test", "a.test"),
+    ExcludedMail("a.test"),
+    ExcludedMail("b.test"),
+    ExcludedSubject,
+    ServersOnly,
 ];
 
 struct Ca {
@@ -89,7 +105,12 @@ impl Ca {
     }
 
     fn leaf(&self, days: i64) -> String {
-        let mut params = CertificateParams::new(["www.a.test".to_owned()]).unwrap();
+        self.leaf_for("www.a.test", days)
+    }
+
+    fn leaf_for(&self, name: &str, days: i64) -> String {
+        let mut params = CertificateParams::new([name.to_owned()]).unwrap();
+        params.subject_alt_names.push(rcgen::SanType::Rfc822Name("ops@a.test".try_into().unwrap()));
         params.use_authority_key_identifier_extension = true;
         params.not_after = OffsetDateTime::now_utc() + Duration::days(days);
         self.sign(&params, &KeyPair::generate().unwrap()).pem()
@@ -121,6 +142,22 @@ impl Ca {
                     vec![CustomExtension::from_oid_content(&[1, 2, 3, 4], vec![5, 0])];
                 params.custom_extensions[0].set_criticality(true);
             }
+            ServersOnly => params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth],
+            Mail(name, address) => {
+                let mut permitted = names(name);
+                permitted.push(GeneralSubtree::Rfc822Name(address.to_owned()));
+                params.name_constraints = constraints(permitted, Vec::new());
+            }
+            ExcludedMail(address) => {
+                let excluded = vec![GeneralSubtree::Rfc822Name(address.to_owned())];
+                params.name_constraints = constraints(Vec::new(), excluded);
+            }
+            ExcludedSubject => {
+                let mut subject = rcgen::DistinguishedName::new();
+                subject.push(DnType::OrganizationName, "other");
+                let excluded = vec![GeneralSubtree::DirectoryName(subject)];
+                params.name_constraints = constraints(Vec::new(), excluded);
+            }
             PathLength(max) => params.is_ca = IsCa::Ca(BasicConstraints::Constrained(max)),
             Permitted(name) => params.name_constraints = constraints(names(name), Vec::new()),
             Excluded(name) => params.name_constraints = constraints(Vec::new(), names(name)),
@@ -133,19 +170,38 @@ fn parse(pem: &str, home: &Path) -> Chain {
     Chain::from_pem(pem.as_bytes(), &home.join("site.pem")).unwrap()
 }
 
-/// Returns why the proxy refuses `new`, this long from now.
-fn objection(new: &str, old: &str, home: &Path, later: Duration) -> Option<String> {
-    let load = |pem| LoadedCertificate::new(&parse(pem, home), None, &AllKeys).unwrap();
-    let [mut new, old] = [new, old].map(|pem| Candidate::from_lookup(Arc::new(load(pem))));
+/// The use of a certificate.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Role {
+    Site,
+    Upstream,
+}
+
+/// Returns why the proxy refuses `new`, this long from now. Otherwise returns whether it warns.
+fn decide(new: &str, old: &str, home: &Path, later: Duration, role: Role) -> Result<bool, String> {
+    let config = Config::parse("[[site]]\nhost = 'www.a.test'\ncert = '/c'\nto = 'respond:200'");
+    let config = config.unwrap();
+    let site = config.sites.first().filter(|_| role == Role::Site);
+    let load = |pem| Arc::new(LoadedCertificate::without_key(&parse(pem, home)));
+    let [mut new, old] = [new, old].map(|pem| Candidate::new(&load(pem), site));
     let now = OffsetDateTime::now_utc() + later;
-    let outcome = new.compare(
-        &old,
-        Some(&home.join("site.pem")),
-        &History::open(home),
-        &KnownKeys::default(),
-        now,
-    );
-    outcome.err().map(|it| it.reason)
+    let keys = &KnownKeys::default();
+    let file = home.join("site.pem");
+    let judge = Judge { history: &History::open(home), keys, file: Some(&file), now };
+    let prove = |it: &LoadedCertificate| {
+        keys.set(it.key, KeyState::Signs { until: None });
+        Ok(())
+    };
+    match judge.decide(&mut new, &old, prove) {
+        Decision::Replace => {
+            Ok(new.problems(keys, now).any(|it| it.kind() == Kind::NoIntermediates))
+        }
+        Decision::AwaitKey(reason) | Decision::Keep { reason, .. } => Err(reason),
+    }
+}
+
+fn objection(new: &str, old: &str, home: &Path, later: Duration) -> Option<String> {
+    decide(new, old, home, later, Role::Site).err()
 }
 
 /// Where the proxy can find the clients' root.
@@ -184,12 +240,18 @@ fn compare_with_openssl(openssl: &Path, algorithm: &'static SignatureAlgorithm, 
         0..cross_signs.len(),
         0..6_usize,
         0..hierarchies.len(),
+        prop_oneof![
+            5 => Just((Role::Site, false)),
+            1 => Just((Role::Site, true)),
+            2 => Just((Role::Upstream, false)),
+        ],
     );
     let mut runner = TestRunner::deterministic();
     let mut counts = [0, 0];
     for _ in 0..cases {
         let case = strategy.new_tree(&mut runner).unwrap().current();
-        let (edits, appended, place, cross_sign, rotation, hierarchy) = case.clone();
+        let (edits, appended, place, cross_sign, rotation, hierarchy, (role, is_renamed)) =
+            case.clone();
         // Without the root, its signature can't be verified, and its valid cross-signature looks
         // like a required intermediate.
         if place == Root::Nowhere && (edits.first() == Some(&BadSignature) || cross_sign == 2) {
@@ -197,7 +259,7 @@ fn compare_with_openssl(openssl: &Path, algorithm: &'static SignatureAlgorithm, 
         }
         let directory = tempfile::tempdir().unwrap();
         let home = directory.path();
-        let mut old = cas[3].leaf(30);
+        let mut old = cas[3].leaf_for(if is_renamed { "old.a.test" } else { "www.a.test" }, 30);
         old.extend(cas.windows(2).rev().map(|pair| pair[0].certify(&pair[1], Plain)));
         old += &cross_signs[cross_sign];
         match place {
@@ -213,23 +275,36 @@ fn compare_with_openssl(openssl: &Path, algorithm: &'static SignatureAlgorithm, 
         let rotation = rotation.min(others.len());
         others.rotate_left(rotation);
         let new = cas[edits.len()].leaf(90) + &others.concat();
-        let refusal = objection(&new, &old, home, Duration::ZERO);
-        // An absent issuer with an unknown name may be another root. If the proxy assumes so, the
-        // chain must be valid up to it, apart from the signature that needs its key. A leaf
-        // alone gets no such allowance.
-        let absent = edits
-            .iter()
-            .rposition(|it| *it == Missing)
-            .filter(|_| hierarchy == 2 && !others.concat().is_empty() && refusal.is_none());
+        let decision = decide(&new, &old, home, Duration::ZERO, role);
+        let refusal = decision.as_ref().err();
+        let verify = |chain: &str, root: &Ca| {
+            fs::write(home.join("root.crt"), root.root()).unwrap();
+            fs::write(home.join("new.crt"), chain).unwrap();
+            let purpose = match role {
+                Role::Site => "sslserver -verify_hostname www.a.test",
+                Role::Upstream => "sslclient",
+            };
+            let arguments =
+                format!("verify -purpose {purpose} -trusted root.crt -untrusted new.crt new.crt");
+            Command::new(openssl).args(arguments.split(' ')).current_dir(home).output().unwrap()
+        };
+        if is_renamed {
+            assert!(
+                !verify(&old, root).status.success() && refusal.is_none(),
+                "{case:?}: {refusal:?}"
+            );
+            continue;
+        }
+        // An absent issuer that the previous chain does not have may be another root. The chain
+        // must then be valid up to it, apart from the signature that needs its key.
+        let is_new_ca = |index: &usize| hierarchy == 2 || (hierarchy == 1 && *index < 2);
+        let absent = edits.iter().rposition(|it| matches!(it, Missing | Rekeyed));
+        let absent = absent.filter(|index| is_new_ca(index) && refusal.is_none());
+        assert!(absent.is_none() || decision == Ok(true), "{case:?}: no finding");
         if absent.is_some_and(|index| edits.get(index + 1) == Some(&BadSignature)) {
             continue;
         }
-        let trusted = absent.map_or(root, |index| cas[index + 1]);
-        fs::write(home.join("root.crt"), trusted.root()).unwrap();
-        fs::write(home.join("new.crt"), &new).unwrap();
-        let arguments = "verify -purpose sslserver -trusted root.crt -untrusted new.crt new.crt";
-        let oracle =
-            Command::new(openssl).args(arguments.split(' ')).current_dir(home).output().unwrap();
+        let oracle = verify(&new, absent.map_or(root, |index| cas[index + 1]));
         assert_eq!(refusal.is_none(), oracle.status.success(), "{case:?}: {refusal:?}, {oracle:?}");
         counts[usize::from(refusal.is_some())] += 1;
     }
@@ -239,7 +314,7 @@ fn compare_with_openssl(openssl: &Path, algorithm: &'static SignatureAlgorithm, 
 #[test]
 #[ignore = "needs openssl"]
 fn replacements_are_judged_like_openssl_verify() {
-    compare_with_openssl(&tool::require("openssl"), &rcgen::PKCS_ECDSA_P256_SHA256, 400);
+    compare_with_openssl(&tool::require("openssl"), &rcgen::PKCS_ECDSA_P256_SHA256, 600);
 }
 
 #[test]
@@ -269,7 +344,12 @@ fn replacements_from_another_private_ca_need_only_a_valid_chain() {
         assert_eq!(judge(below(Plain)), None);
         assert!(judge(below(Excluded("a.test"))).unwrap().contains("name constraints"));
     }
-    assert!(objection(&new_issuer.leaf(90), &old, home.path(), Duration::ZERO).is_some());
+    let decide = |new: &str| decide(new, &old, home.path(), Duration::ZERO, Role::Site);
+    assert_eq!(decide(&new_issuer.leaf(90)), Ok(true), "its issuer may be a root");
+    assert!(decide(&issuer.leaf(90)).is_err(), "its issuer is an intermediate");
+    assert_eq!(decide(&below(Plain)), Ok(true));
+    fs::write(home.path().join("ca.pem"), new_root.root()).unwrap();
+    assert_eq!(decide(&below(Plain)), Ok(false));
     // These need no predecessor to be noticed.
     for edit in [Excluded("a.test"), ClientsOnly, NotCa, NoCertSign] {
         let defects = parse(&below(edit), home.path()).defects;

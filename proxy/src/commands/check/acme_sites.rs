@@ -17,7 +17,7 @@ use crate::finding::{Finding, Kind};
 use crate::generation::SharedResources;
 use crate::signing::engine_keys::EngineKeys;
 
-/// The state in which the sites with `cert = "acme"` would start.
+/// The state in which the sites would start, with the details of those that have `cert = "acme"`.
 pub(super) struct AcmeSites {
     certificates: BTreeMap<Box<str>, SiteCertificates>,
     /// The first names of the certificates whose last order has failed.
@@ -33,10 +33,15 @@ impl AcmeSites {
         // The start errors include a failure.
         let resources = SharedResources::new(Arc::new(keys.share()));
         Self {
-            certificates: resources.map(|it| it.acme_certificates(config)).unwrap_or_default(),
+            certificates: resources.map(|it| it.served_certificates(config)).unwrap_or_default(),
             failed: failed.map(|site| site.certified_name().into()).collect(),
             is_unwritable,
         }
+    }
+
+    /// Returns the chain that a site or upstream is served with instead of the one in `file`.
+    pub(super) fn retained(&self, name: &str, file: &Path) -> Option<(Chain, &Problem)> {
+        self.certificates.get(name)?.served.iter().find(|it| it.path == file)?.retained_chain()
     }
 
     /// Attributes the expiry of an ACME site's certificate to failed orders. There may be no record

@@ -1,19 +1,23 @@
 //! Checks a sample of the files in a certificate directory, which may hold millions.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use time::OffsetDateTime;
 
 use super::{Rule, Section, check_chain, site_section};
 use crate::certs::chain::Chain;
+use crate::certs::directory::replacement::retained_for_host;
 use crate::certs::directory::{empty_directory, host_from_file_name};
 use crate::certs::health::{key_type_problem, uncovered_hosts};
+use crate::certs::history::History;
 use crate::config::{Config, HostPattern, SiteSettings};
 use crate::file_loader::FileLoader;
 use crate::finding::Kind;
 use crate::signing::Side;
 use crate::signing::engine_keys::EngineKeys;
 use crate::signing::engine_keys::algorithm::from_spki;
+use crate::signing::keys::KeySource;
 use crate::sites::policy::TlsPolicy;
 
 /// Maximum number of files to check.
@@ -78,7 +82,14 @@ fn check_file(
     now: OffsetDateTime,
 ) -> Section {
     let mut report = Section { file: Some(path.to_owned()), ..Section::new(host) };
-    match Chain::load_for_site(path, config.is_cnsa2) {
+    let mut loaded = Chain::load_for_site(path, config.is_cnsa2);
+    let history = History::read_only(&config.acme.state_dir);
+    let source: Arc<dyn KeySource> = Arc::new(keys.share());
+    if let Some((served, problem)) = retained_for_host(&history, site, host, path, &source) {
+        report.add(&problem);
+        loaded = Ok(served);
+    }
+    match loaded {
         Ok(chain) => {
             let hosts = std::slice::from_ref(host);
             uncovered_hosts(chain.names(), hosts).iter().for_each(|problem| report.add(problem));

@@ -2,37 +2,16 @@
 //!
 //! They never fail the check: the checked file, a restart or an upgrade may be their repair.
 
-use serde::Deserialize;
-
 use super::{CONFIGURATION, Entry, Outcome, Rule, start};
-use crate::commands::admin_client;
+use crate::commands::admin_client::{self, Status, StatusFinding};
 use crate::config::Config;
 use crate::finding::{Kind, Severity};
-
-/// A part of `/status.json`.
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct Status {
-    finding_count: usize,
-    findings: Vec<StatusFinding>,
-}
-
-#[derive(Deserialize)]
-struct StatusFinding {
-    /// The proxy may be of another version, with other kinds.
-    kind: String,
-    subject: String,
-    severity: Severity,
-    cause: String,
-    remedy: String,
-}
 
 pub(super) fn add_findings(config: &Config, outcome: &mut Outcome) {
     let Some(admin) = config.proxy.admin_listen.filter(|it| start::may_have_proxy(*it)) else {
         return;
     };
-    let body = admin_client::get(admin, "/status.json");
-    match body.and_then(|body| Ok(serde_json::from_str::<Status>(&body)?)) {
+    match admin_client::status(admin) {
         Ok(Status { finding_count, findings }) => {
             if let more @ 1.. = finding_count.saturating_sub(findings.len()) {
                 outcome.notes.push(format!("the running proxy has {more} more findings"));

@@ -190,7 +190,7 @@ pub(super) fn addresses(config: &Config, occasion: Occasion, report: &mut Sectio
 }
 
 /// Whether the address is this machine's, and has a listener that may be a proxy.
-pub(super) fn may_have_proxy(address: SocketAddr) -> bool {
+pub(in crate::commands) fn may_have_proxy(address: SocketAddr) -> bool {
     listener::probe(SocketAddr::new(address.ip(), 0)).is_ok()
         && holder(Transport::Tcp, address, Occasion::Start).is_some_and(|it| it != Holder::Other)
 }

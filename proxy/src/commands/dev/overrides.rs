@@ -74,13 +74,12 @@ pub(super) fn services(config: &mut Config) -> Vec<String> {
         ("limits.share-listen", config.limits.share_listen.take().is_some()),
         ("[traces]", has_remote_collector),
     ];
-    // The default directory has the history of the production proxy's certificates.
-    config.acme.state_dir = "/nonexistent/acme".into();
     services.iter().filter(|(_, was_on)| *was_on).map(|(name, _)| format!("{name} → off")).collect()
 }
 
-/// Moves the access logs into the state directory.
+/// Moves the access logs, and the copies of the served certificates, into the state directory.
 pub(super) fn files(config: &mut Config, state: &StateDir) -> BTreeSet<String> {
+    config.acme.state_dir = state.run_dir().join("acme");
     let sites = config.sites.iter_mut().map(|site| &mut site.access_log);
     let routes = config.route_rules.iter_mut().filter_map(|rule| rule.access_log.as_mut());
     let own = sites.chain(routes).filter_map(|target| match target {
@@ -132,4 +131,52 @@ pub(super) fn process(
         replaced.push(format!("limits.connections → {affordable}, to fit `ulimit -Hn`"));
     }
     Ok(replaced)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The tables that are replaced as a whole, such as `[acme]`, need no entries for their keys.
+    const CONSIDERED: &str = "
+        accept-forwarded-file accept-forwarded-from accept-proxy-protocol-from access access-log
+        acme add-headers add-request-headers admin-hosts admin-listen allow allow-file alpn
+        append-headers append-request-headers auth-exempt backup balance basic-auth
+        basic-auth-realm body body-bytes buffer-body-bytes buffer-dir buffer-disk buffer-memory
+        buffer-requests buffer-responses cert client-auth client-ca client-cert client-crl
+        client-names close-streams-when-down compress compress-min-size connections
+        connections-per-ip control cookie-attributes cookie-paths cors default default-site deny
+        deny-file dotfiles drop-underscore-headers eject error-pages exchange-timeout exempt
+        fallback fields format forward-auth forward-auth-headers forward-auth-redirect
+        forward-body forwarded-address forwarded-header handshakes hash-balance-factor hash-by
+        header-bytes headers health-check health-fall health-host health-interval health-port
+        health-rise health-status health-timeout host host-header hsm hsts http2-resets
+        http2-streams http3 http3-port idle idle-timeout include index intercept-errors
+        keep-header-case limits listen local-time log max-connections max-failures max-pending
+        max-requests media-types min-tls name new-connections-per-ip ocsp passthrough pid-file
+        plain plain-listen precompressed prefer-ml-dsa preset protocol proxy proxy-protocol query
+        queue-timeout quic-retry-above rate-limits redirect-listen redirect-port
+        refuse-invalid-paths remove-headers remove-request-headers requests-per-ip
+        require-close-notify resolve-interval retries retry-statuses rewrite-destination
+        rewrite-location route route-order servers share-listen share-with signature-queue
+        signatures signatures-per-site site site-defaults slow-start stall sticky-cookie stream
+        ticket-keys timeouts tls tls-ca tls-name tls-verify-names to traces try-files tunnel-idle
+        upgrades upstream upstream-connections upstream-idle-connections upstream-response weights
+        workers";
+
+    #[test]
+    fn every_setting_was_considered() {
+        let schema: serde_json::Value = serde_json::from_str(&Config::json_schema()).unwrap();
+        let tables = "ProxySettings Limits LogSettings TlsSettings SiteSettings StreamSettings \
+                      UpstreamSettings PassthroughSettings";
+        let considered: BTreeSet<_> = CONSIDERED.split_whitespace().collect();
+        for table in tables.split(' ').map(|name| &schema["$defs"][name]).chain([&schema]) {
+            for key in table["properties"].as_object().unwrap().keys() {
+                assert!(
+                    considered.contains(key.as_str()),
+                    "replace `{key}` above if it can reach production or write a file, and list it"
+                );
+            }
+        }
+    }
 }

@@ -200,12 +200,14 @@ impl<'a> Report<'a> {
     }
 
     fn add_addresses(&mut self, check: &AccessCheck<'_>) {
+        let address = self.info.connection.remote.ip();
+        let result = check.access.check_address(address).map(|()| "passed");
         if let Some(filter) = &check.access.addresses {
-            let address = self.info.connection.remote.ip();
             for found in filter.matches(address) {
                 self.add("check", found);
             }
-            let result = check.access.check_address(address).map(|()| "passed");
+        }
+        if check.access.addresses.is_some() || result.is_err() {
             self.add_check(format_args!("allow and deny of {}", owner(check.route)), result);
         }
     }

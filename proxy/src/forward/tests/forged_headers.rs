@@ -3,6 +3,7 @@
 use super::access::{OK, status};
 use super::routes::{send, values};
 use super::*;
+use crate::certs::client_auth::AdmittedChain;
 use crate::http::headers::LoadBalancers;
 use crate::peers::client_identity::ClientIdentity;
 
@@ -19,10 +20,11 @@ fn routes_and_variables_see_the_true_certificate_headers() {
             body = '[$http_x_client_cert_subject]'",
         );
         let generated = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
-        let verified = ClientIdentity::from_chain(Some(&[generated.cert.der().clone()]));
+        let verified =
+            ClientIdentity::from_chain(&AdmittedChain::for_test(&[generated.cert.der().clone()]));
         for (identity, expected, body) in [
             (None, 403, "[]"),
-            (Some(ClientIdentity::from_chain(None)), 403, "[NONE]"),
+            (Some(ClientIdentity::anonymous().clone()), 403, "[NONE]"),
             (Some(verified), 200, "[CN=rcgen self signed cert]"),
         ] {
             let (mut client, server) = tokio::io::duplex(PIPE_CAPACITY);

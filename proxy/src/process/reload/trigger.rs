@@ -256,13 +256,7 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
     }
     let loaded = match &mut watched.loader {
         Some(load) => load().map_err(|error| error.to_string()),
-        None => Config::load(&watched.sources.main).map_err(|error| {
-            // The repair of a new `accept-forwarded-file` must cause a reload too.
-            let known = [watched.configuration.paths(), watched.referenced.paths()];
-            let file = error.file().filter(|it| known.iter().all(|paths| !paths.contains(it)));
-            watched.referenced.add(Vec::from_iter(file.cloned()));
-            error.to_string()
-        }),
+        None => Config::load(&watched.sources.main).map_err(|error| error.to_string()),
     };
     let force = if watched.uses_signals() { "send SIGHUP" } else { "run `hsm-proxy reload`" };
     if !is_requested {
@@ -294,9 +288,12 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
                 watched.referenced = referenced(&config);
                 reloader.reload(&config)
             };
+            if reloader.holds_back_settings() {
+                watched.referenced.add(reloader.files_in_use());
+            }
             reloaded.map_err(|error| {
                 is_temporary = !error.is_configuration();
-                previous_paths = paths(&reloader.configuration());
+                previous_paths = reloader.files_in_use();
                 error.to_string()
             })
         }
@@ -306,6 +303,14 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
             Err(error)
         }
     };
+    if outcome.is_ok() && reloader.holds_back_settings() {
+        // Not every file that can hold back a setting is watched.
+        is_temporary = true;
+        if trigger == Trigger::Retry {
+            let status = String::new();
+            return Outcome { status, failure: None, warnings: Vec::new(), is_temporary };
+        }
+    }
     let warnings = if outcome.is_ok() { warnings(reloader) } else { Vec::new() };
     let is_applied = outcome.as_ref().is_ok_and(Vec::is_empty);
     let status = match outcome {
@@ -414,7 +419,7 @@ pub(super) fn document_files(local: &Config, combined: Option<&Config>) -> Vec<P
     paths(combined).into_iter().filter(|path| !known.contains(path)).collect()
 }
 
-fn paths(config: &Config) -> Vec<PathBuf> {
+pub(super) fn paths(config: &Config) -> Vec<PathBuf> {
     // Many sites may have the same directory.
     let site_pages = config.sites.iter().filter_map(|site| site.error_pages.as_deref());
     let route_pages = config.route_rules.iter().filter_map(|rule| rule.error_pages.as_deref());

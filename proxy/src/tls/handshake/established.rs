@@ -61,12 +61,9 @@ pub(super) async fn establish(
     }
     let connection = stream.get_ref().1;
     let is_resumed = connection.handshake_kind() == Some(HandshakeKind::Resumed);
-    if let Some(client_auth) = client_auth {
-        client_auth
-            .admit(connection.peer_certificates(), is_resumed)
-            .map_err(HandshakeError::Tls)?;
-    }
-    let identity = client_auth.map(|_| ClientIdentity::from_chain(connection.peer_certificates()));
+    let admitted = client_auth.map(|it| it.admit(connection.peer_certificates(), is_resumed));
+    let admitted = admitted.transpose().map_err(HandshakeError::Tls)?;
+    let identity = admitted.as_ref().map(ClientIdentity::from_chain);
     let protocol = protocol(connection);
     let handshake = handshake_details(connection, signed_by);
     Ok(Accepted::Client(Box::new(Established {

@@ -202,15 +202,12 @@ fn establish(
     Admitted { site, progress }: &Admitted<'_>,
 ) -> Result<EstablishedQuic, HandshakeError> {
     let client_auth = site.policy.client_certificates.as_ref();
-    if let Some(client_auth) = client_auth {
-        client_auth
-            .admit(certificates.as_deref(), handshake.resumed)
-            .map_err(HandshakeError::Tls)?;
-    }
+    let admitted = client_auth.map(|it| it.admit(certificates.as_deref(), handshake.resumed));
+    let admitted = admitted.transpose().map_err(HandshakeError::Tls)?;
     Ok(EstablishedQuic {
         transport,
         handshake: Handshake { signed_by: progress.take_signer(), ..handshake },
-        identity: client_auth.map(|_| ClientIdentity::from_chain(certificates.as_deref())),
+        identity: admitted.as_ref().map(ClientIdentity::from_chain),
     })
 }
 

@@ -2,6 +2,7 @@
 
 mod growth;
 mod guarded_sites;
+mod model;
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;

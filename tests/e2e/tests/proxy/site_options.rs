@@ -121,7 +121,7 @@ fn a_file_of_networks_is_reloaded_and_never_fails_open() {
 }
 
 #[test]
-fn only_a_first_login_or_allow_file_fails_closed_in_a_reload() {
+fn a_first_restriction_fails_closed_in_a_reload() {
     let directory = tempfile::tempdir().unwrap();
     let proxy = PlainProxy::start(directory.path(), "to = 'respond:200'\n");
     let status = || proxy.curl("/", &[])[..3].to_owned();
@@ -131,9 +131,7 @@ fn only_a_first_login_or_allow_file_fails_closed_in_a_reload() {
         ("basic-auth = 'DIR/new'\n[log]\naccess = 'DIR/new/log'", "503"),
         ("basic-auth = 'DIR/users'\n[log]\naccess = 'DIR/new/log'", "401"),
         ("[[route]]\npath = '/'\nbasic-auth = 'DIR/new'", "503"),
-        ("[[route]]\npath = '/'\nto = 'files:DIR/new'", "200"),
-        ("[[site]]\nhost = 'b'\nplain = 'serve'\nto = 'files:DIR/new'", "200"),
-        ("[site-defaults]\ndeny-file = 'DIR/new'", "200"),
+        ("[site-defaults]\ndeny-file = 'DIR/new'", "503"),
     ] {
         proxy.reload("to = 'respond:200'").success();
         let reload = proxy.reload(&format!("to = 'respond:200'\n{keys}"));
@@ -141,11 +139,37 @@ fn only_a_first_login_or_allow_file_fails_closed_in_a_reload() {
         assert_eq!(status(), expected, "{keys}");
     }
     let readiness = || proxy.curl(&format!("http://{}/readyz", proxy.admin), &[]);
-    assert!(readiness().contains("config-behind"));
+    assert!(readiness().contains("unusable-file"));
     fs::write(directory.path().join("new"), "deny 127.0.0.0/8;\n").unwrap();
     wait::eventually("the change applies", || {
-        status() == "403" && !readiness().contains("config-behind")
+        status() == "403" && !readiness().contains("unusable-file")
     });
+}
+
+#[test]
+fn a_previous_destination_is_kept_only_with_all_its_restrictions() {
+    let directory = tempfile::tempdir().unwrap();
+    let proxy = PlainProxy::start(directory.path(), "to = 'respond:200'\n");
+    let login = "basic-auth = 'DIR/users'\n";
+    let admin = format!("[[route]]\npath = '/admin'\n{login}");
+    let open = format!("{login}[[route]]\npath = '/admin'\nbasic-auth = 'off'");
+    let exempt = format!("{login}auth-exempt = ['127.0.0.0/8']");
+    for (before, after, expected) in [
+        ("", "", ["200", "200"]),
+        ("", &admin[..], ["200", "401"]),
+        (&admin[..], &admin[..], ["200", "401"]),
+        (&exempt[..], login, ["401", "401"]),
+        (&admin[..], "", ["404", "404"]),
+        (login, "", ["404", "404"]),
+        (login, &open[..], ["401", "404"]),
+        (login, &exempt[..], ["404", "404"]),
+    ] {
+        proxy.reload(&format!("to = 'respond:200'\n{before}")).success();
+        let reload = proxy.reload(&format!("to = 'files:DIR/new'\n{after}"));
+        let statuses = ["/", "/admin"].map(|it| proxy.curl(it, &[])[..3].to_owned());
+        assert_eq!(statuses, expected, "{before} -> {after}: {reload:?}");
+        assert!(reload.stderr.contains("/new"), "{reload:?}");
+    }
 }
 
 #[test]

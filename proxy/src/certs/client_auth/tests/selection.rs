@@ -144,7 +144,8 @@ fn crls_that_are_missing_are_reported() {
     let clients = load(&[&root], &[list(&root, &[])]);
     assert!(!clients.accepts(&client(7, &issue(params("one", 2), &namesake))));
     let chain = client(7, &one);
-    clients.verifier().verify_client_cert(&chain[0], &chain[1..], UnixTime::now()).unwrap();
+    let verified = clients.verifier().verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
+    assert!(verified.is_err());
     assert_findings(&clients, &[]);
     for is_resumed in [false, true] {
         assert!(clients.admit(Some(&chain), is_resumed).is_err());

@@ -1,0 +1,53 @@
+//! Keeps a renewal from replacing a certificate that works with one that clients refuse.
+
+use std::sync::Arc;
+
+use time::OffsetDateTime;
+
+use super::error::AcmeError;
+use super::renewal;
+use crate::certs::chain::Chain;
+use crate::certs::files::LoadedCertificate;
+use crate::certs::health::{KeyState, KnownKeys};
+use crate::certs::history::History;
+use crate::certs::replacement::{Decision, Judge};
+use crate::certs::served::Candidate;
+use crate::signing::CertificateKeys;
+
+/// Fails if the `issued` chain must not be stored in place of the `current` one. Blocks.
+pub(super) fn check_replacement(
+    issued: &Chain,
+    current: &Chain,
+    history: &History,
+    engines: &dyn CertificateKeys,
+) -> Result<(), AcmeError> {
+    // The CA's clock may be ahead.
+    let now = OffsetDateTime::now_utc().max(issued.validity().not_before);
+    // The trust store may be outdated, so a certificate is stored in time regardless. The proxy
+    // then still serves the current one for as long as it can.
+    if now + renewal::lifetime(current) / 6 >= current.first_expiry() {
+        return Ok(());
+    }
+    let keys = &KnownKeys::default();
+    // The new key has just signed the order's request.
+    keys.set(issued.spki_sha256(), KeyState::Signs { until: None });
+    let mut failure = None;
+    let look_up = |certificate: &LoadedCertificate| {
+        if certificate.key != issued.spki_sha256() {
+            match engines.has_confined_key(certificate.key) {
+                Ok(true) => {}
+                Ok(false) => keys.set(certificate.key, KeyState::Unusable("it is gone".into())),
+                Err(error) => failure = Some(error),
+            }
+        }
+        Ok(())
+    };
+    let [mut new, old] = [issued, current]
+        .map(|chain| Candidate::from_lookup(Arc::new(LoadedCertificate::without_key(chain))));
+    let decision = Judge { history, keys, file: None, now }.decide(&mut new, &old, look_up);
+    match (failure, decision) {
+        (Some(error), _) => Err(error.into()),
+        (None, Decision::Keep { reason, .. }) => Err(AcmeError::Untrusted(reason)),
+        (None, Decision::Replace | Decision::AwaitKey(_)) => Ok(()),
+    }
+}

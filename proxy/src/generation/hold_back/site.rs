@@ -1,0 +1,353 @@
+//! Holds back the settings of sites, routes and upstreams.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+
+use super::probe::Purpose;
+use super::{Comparison, Owner, SiteWithRoutes, add_missing};
+use crate::certs::served::SiteCertificates;
+use crate::config::{
+    ClientAuth, Config, Destination, Fallback, Network, RouteRule, SiteSettings, UpstreamSettings,
+};
+use crate::file_loader::Effect;
+use crate::files::RequiredRoots;
+
+impl Comparison<'_> {
+    /// Returns the upstreams of the next round, and records those that stay broken.
+    pub(super) fn upstreams(&mut self, running: &Config) -> Vec<UpstreamSettings> {
+        let mut upstreams = self.config.upstreams.clone();
+        for new in &mut upstreams {
+            let name = format!("upstream {}", new.label());
+            let Some(problem) = self.new.client_certs.get(&*name).and_then(refusal) else {
+                continue;
+            };
+            let mut files = new.tls_ca.iter().chain(&new.client_cert);
+            if files.any(|path| self.config.is_in_document(path)) {
+                continue;
+            }
+            let mut is_held = false;
+            if let Some(old) = running.upstreams.iter().find(|old| old.name == new.name) {
+                self.notes.begin(Owner::Table(name.into()));
+                let is_ca = new.tls_ca.as_ref().is_some_and(|it| self.unusable(it).is_some());
+                let (key, path, previous) = if is_ca {
+                    ("tls-ca", &mut new.tls_ca, &old.tls_ca)
+                } else {
+                    ("client-cert", &mut new.client_cert, &old.client_cert)
+                };
+                is_held = self.notes.restore(key, path, previous, |_, _| Some(problem.clone()));
+            }
+            if !is_held {
+                self.broken.insert(new.name.clone(), problem);
+            }
+        }
+        upstreams
+    }
+
+    /// Returns the site for the next round, and updates its `rules`.
+    pub(super) fn site(
+        &mut self,
+        wanted: &SiteSettings,
+        rules: &mut [RouteRule],
+        (old, old_rules): &SiteWithRoutes<'_>,
+    ) -> SiteSettings {
+        self.notes.begin(Owner::Site(wanted.name().into()));
+        let mut site = wanted.clone();
+        if !site.is_controlled {
+            self.certificate(&mut site, old);
+        }
+        self.client_auth(&mut site, old);
+        self.list("ocsp", &mut site.ocsp, &old.ocsp);
+        let (new_acme, old_acme) = (&mut site.acme, &old.acme);
+        for (key, purpose, path, previous) in [
+            ("acme.ca", Purpose::AcmeCa, &mut new_acme.ca, &old_acme.ca),
+            (
+                "acme.eab-key-file",
+                Purpose::EabKey,
+                &mut new_acme.eab_key_file,
+                &old_acme.eab_key_file,
+            ),
+            (
+                "acme.dns-program",
+                Purpose::DnsProgram,
+                &mut new_acme.dns_program,
+                &old_acme.dns_program,
+            ),
+        ] {
+            self.notes.path(key, purpose, path, previous.as_ref());
+        }
+        let may_hold_to = admits_nobody_new(wanted, rules, old, old_rules);
+        if may_hold_to
+            && site.to != old.to
+            && let Some(root) = RequiredRoots::site_root(&site)
+            && let Some(problem) = self.notes.probes.problem(Purpose::Content, root)
+        {
+            self.notes.add("to", &problem);
+            copy_destination(&mut site, old);
+        }
+        self.http(&mut site, old, may_hold_to);
+        let keeps_destination = site.to != wanted.to;
+
+        let mut by_path = HashMap::<_, Vec<_>>::new();
+        for rule in old_rules {
+            by_path.entry(rule.path()).or_default().push(rule);
+        }
+        for rule in rules.iter_mut().filter(|rule| !rule.reroute) {
+            let mut candidates = by_path.get(rule.path()).into_iter().flatten();
+            // A new route has nothing to keep, and an unchanged one follows its site.
+            let Some(old_rule) = candidates.find(|it| it.matches_same_requests(rule)) else {
+                continue;
+            };
+            if *rule != ***old_rule {
+                self.notes.route = Some(rule.name());
+                let mut desired = rule.apply(&wanted.for_routes());
+                let previous = old_rule.apply(&old.for_routes());
+                if keeps_destination && rule.to.is_none() {
+                    copy_destination(&mut desired, &previous);
+                }
+                self.http(&mut desired, &previous, may_hold_to);
+                adjust(rule, old_rule, &site, desired);
+            }
+        }
+        if site.listen != wanted.listen {
+            for rule in rules.iter_mut() {
+                rule.bind_to(&site);
+            }
+        }
+        site
+    }
+
+    /// A site whose certificates come from files before and after keeps the previous ones itself.
+    fn certificate(&mut self, site: &mut SiteSettings, old: &SiteSettings) {
+        // Without TLS, the site could not check the certificates of its clients.
+        if site.cert == old.cert || (site.client_auth.is_some() && !old.has_tls()) {
+            return;
+        }
+        let mut problem = None;
+        if let Some(directory) = site.cert.directory() {
+            problem = self.notes.probes.problem(Purpose::Content, directory);
+        } else if let Some(own) = self.new.site_certificates.get(site.name())
+            && own.in_use().next().is_none()
+            && !site.cert.files().is_empty()
+        {
+            problem = refusal(own);
+        }
+        let problem =
+            problem.or_else(|| self.new.source_problem(site, old, self.old, self.resources));
+        let Some(problem) = problem else { return };
+        self.notes.add("cert", &problem);
+        site.cert = old.cert.clone();
+        site.acme = old.acme.clone();
+        if !old.has_tls() {
+            site.plain = old.plain;
+            site.listen.clone_from(&old.listen);
+        }
+    }
+
+    fn client_auth(&mut self, site: &mut SiteSettings, old: &SiteSettings) {
+        let is_required = |it: &SiteSettings| it.client_auth == Some(ClientAuth::Require);
+        if is_required(site) && !is_required(old) {
+            return;
+        }
+        if old.client_auth.is_none() {
+            // `request` refuses nobody, so it can wait for its files.
+            let mut files = site.client_ca.iter().chain(&site.client_crl);
+            if let Some(problem) = files.find_map(|path| self.unusable(path)) {
+                self.notes.add("client-auth", &problem);
+                (site.client_auth, site.client_ca) = (None, None);
+                site.client_crl.clear();
+                site.client_names.clear();
+            }
+            return;
+        }
+        if self.any_works(&old.client_crl) {
+            self.list("client-crl", &mut site.client_crl, &old.client_crl);
+        }
+        if self.restriction("client-ca", &mut site.client_ca, old.client_ca.as_ref()) {
+            // The previous CAs need their own lists.
+            add_missing(&mut site.client_crl, &old.client_crl);
+        }
+    }
+
+    /// Holds back the settings that a route can have too.
+    fn http(&mut self, new: &mut SiteSettings, old: &SiteSettings, may_hold_to: bool) {
+        self.restriction("basic-auth", &mut new.basic_auth, old.basic_auth.as_ref());
+        self.addresses(new, old);
+        if may_hold_to
+            && new.to != old.to
+            && self.old_destination_works(&old.to)
+            && let Some(problem) = self.destination_problem(&new.to)
+        {
+            self.notes.add("to", &problem);
+            copy_destination(new, old);
+        }
+        let fallback = new.fallback.as_ref().and_then(Fallback::upstream).filter(|_| may_hold_to);
+        let problem = fallback.and_then(|it| self.destination_problem(it));
+        self.notes.restore("fallback", &mut new.fallback, &old.fallback, |_, _| problem);
+        if let Some(service) = new.forward_auth.as_ref().filter(|_| old.forward_auth.is_some()) {
+            let problem = self.destination_problem(&service.destination);
+            let previous = &old.forward_auth;
+            self.notes.restore("forward-auth", &mut new.forward_auth, previous, |_, _| problem);
+        }
+        let problem = new.error_pages.as_ref().and_then(|it| self.unusable(it));
+        self.notes.restore("error-pages", &mut new.error_pages, &old.error_pages, |_, _| problem);
+        self.notes.restore("access-log", &mut new.access_log, &old.access_log, |probes, log| {
+            probes.problem(Purpose::AccessLog, log.path()?)
+        });
+    }
+
+    /// Holds back the file of a restriction, if its previous file works. Returns whether it did.
+    fn restriction(&mut self, key: &str, new: &mut Option<PathBuf>, old: Option<&PathBuf>) -> bool {
+        let old = old.cloned();
+        let problem = new.as_ref().and_then(|path| self.unusable(path));
+        self.any_works(old.as_slice()) && self.notes.restore(key, new, &old, |_, _| problem)
+    }
+
+    fn addresses(&mut self, new: &mut SiteSettings, old: &SiteSettings) {
+        let mut files = allow_files(new);
+        let previous = allow_files(old);
+        let inline = old.allow.as_deref();
+        let had_list = inline.is_some() || self.any_works(&previous);
+        let was_open = inline.is_some_and(|networks| networks.iter().any(is_everybody));
+        let replaces_inline = new.allow.is_none() && previous.iter().all(|it| files.contains(it));
+        if had_list && !was_open && self.list("allow-file", &mut files, &previous) {
+            (new.allow_file, new.more_allow_files) = (None, files);
+            if replaces_inline {
+                new.allow.clone_from(&old.allow);
+            }
+        }
+        let mut files = deny_files(new);
+        let previous = deny_files(old);
+        let had_list =
+            old.deny.as_ref().is_some_and(|it| !it.is_empty()) || self.any_works(&previous);
+        let replaces_inline = new.deny.is_none() && previous.iter().all(|it| files.contains(it));
+        if had_list && self.list("deny-file", &mut files, &previous) {
+            (new.deny_file, new.more_deny_files) = (None, files);
+            if replaces_inline {
+                new.deny.clone_from(&old.deny);
+            }
+        }
+    }
+
+    fn destination_problem(&self, to: &Destination) -> Option<String> {
+        match to {
+            Destination::Files(root) => self.unusable(root),
+            Destination::Upstream(name) => self.broken.get(name).cloned(),
+            _ => None,
+        }
+    }
+
+    fn old_destination_works(&self, to: &Destination) -> bool {
+        !matches!(to, Destination::Files(root) if self.old.files.unusable(root).is_some())
+    }
+}
+
+/// Changes `rule`, so that it gives the `desired` settings on `site`.
+fn adjust(rule: &mut RouteRule, old: &RouteRule, site: &SiteSettings, desired: SiteSettings) {
+    let actual = rule.apply(&site.for_routes());
+    let addresses =
+        |it: &SiteSettings| (it.allow.clone(), it.deny.clone(), allow_files(it), deny_files(it));
+    if addresses(&actual) != addresses(&desired) {
+        (rule.allow, rule.deny, rule.more_allow_files, rule.more_deny_files) = addresses(&desired);
+        (rule.allow_file, rule.deny_file) = (None, None);
+    }
+    if actual.to != desired.to {
+        rule.to.clone_from(&old.to);
+        rule.body.clone_from(&old.body);
+        rule.try_files.clone_from(&old.try_files);
+        rule.add_request_headers.clone_from(&old.add_request_headers);
+        rule.append_request_headers.clone_from(&old.append_request_headers);
+    }
+    if actual.fallback != desired.fallback {
+        rule.fallback = desired.fallback;
+    }
+    if actual.basic_auth != desired.basic_auth {
+        rule.basic_auth = Some(desired.basic_auth);
+    }
+    if actual.forward_auth != desired.forward_auth {
+        rule.forward_auth = Some(desired.forward_auth);
+    }
+    if actual.error_pages != desired.error_pages {
+        rule.error_pages = desired.error_pages;
+    }
+    if actual.access_log != desired.access_log {
+        rule.access_log = Some(desired.access_log);
+    }
+}
+
+/// Copies `to`, and the settings that were meant for it.
+fn copy_destination(new: &mut SiteSettings, old: &SiteSettings) {
+    new.to = old.to.clone();
+    new.body.clone_from(&old.body);
+    new.fallback.clone_from(&old.fallback);
+    new.try_files.clone_from(&old.try_files);
+    new.add_request_headers.clone_from(&old.add_request_headers);
+    new.append_request_headers.clone_from(&old.append_request_headers);
+}
+
+/// Whether an edit leaves every restriction of a site and its routes in place. Otherwise its new
+/// destinations may be public ones, and a previous destination must not stand in for them.
+fn admits_nobody_new(
+    site: &SiteSettings,
+    rules: &[RouteRule],
+    old: &SiteSettings,
+    old_rules: &[Cow<'_, RouteRule>],
+) -> bool {
+    let keeps_client_auth = old.client_auth.is_none()
+        || (site.client_auth == old.client_auth
+            && site.client_ca == old.client_ca
+            && site.client_crl == old.client_crl
+            && site.client_names == old.client_names);
+    let has_same_clients = site.listen == old.listen && site.host == old.host;
+    if !keeps_client_auth || !has_same_clients || !keeps_restrictions(site, old) {
+        return false;
+    }
+    let (site, old) = (site.for_routes(), old.for_routes());
+    let mut previous = old_rules.iter().peekable();
+    for rule in rules {
+        let new = rule.apply(&site);
+        let is_kept = |it: &Cow<'_, RouteRule>| keeps_restrictions(&new, &it.apply(&old));
+        let is_as_strict = match previous.next_if(|it| it.matches_same_requests(rule)) {
+            Some(old_rule) => is_kept(old_rule),
+            None if rule.to.is_some() => true,
+            // A new route may take requests from any other.
+            None => keeps_restrictions(&new, &old) && old_rules.iter().all(is_kept),
+        };
+        if !is_as_strict {
+            return false;
+        }
+    }
+    previous.next().is_none()
+}
+
+/// Whether `new` has every restriction of `old`, unchanged.
+pub(super) fn keeps_restrictions(new: &SiteSettings, old: &SiteSettings) -> bool {
+    let allow = |it: &SiteSettings| (it.allow.clone(), allow_files(it));
+    let deny = |it: &SiteSettings| (it.deny.clone(), deny_files(it));
+    let no_list = (None, Vec::new());
+    (old.basic_auth.is_none() || new.basic_auth == old.basic_auth)
+        && (old.forward_auth.is_none() || new.forward_auth == old.forward_auth)
+        && (new.auth_exempt.is_none() || new.auth_exempt == old.auth_exempt)
+        && (allow(old) == no_list || allow(new) == allow(old))
+        && (deny(old) == no_list || deny(new) == deny(old))
+        && old.remove_request_headers.iter().all(|it| new.remove_request_headers.contains(it))
+}
+
+fn allow_files(settings: &SiteSettings) -> Vec<PathBuf> {
+    settings.allow_file.iter().chain(&settings.more_allow_files).cloned().collect()
+}
+
+fn deny_files(settings: &SiteSettings) -> Vec<PathBuf> {
+    settings.deny_file.iter().chain(&settings.more_deny_files).cloned().collect()
+}
+
+fn is_everybody(network: &Network) -> bool {
+    network.contains(Ipv4Addr::UNSPECIFIED.into()) && network.contains(Ipv4Addr::BROADCAST.into())
+}
+
+/// Returns why the files of a site or upstream refuse its clients.
+fn refusal(owner: &SiteCertificates) -> Option<String> {
+    let problem = owner.file_problems.iter().find(|it| it.effect != Effect::Substituted)?;
+    Some(problem.reason.to_string())
+}
