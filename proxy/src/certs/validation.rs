@@ -197,6 +197,10 @@ impl Verifier {
                     Ok(()) if is_issued_by(leaf, leaf) && is_issued_by(old_leaf, old_leaf) => {
                         return Verdict::Valid;
                     }
+                    // A public CA's leaf alone was incomplete, so it says nothing about roots.
+                    Ok(()) if is_public(old_leaf) && old_path.len() == 1 => {
+                        return Verdict::Unknown;
+                    }
                     Ok(()) => return Verdict::Unverified(unknown_root(&path)),
                     Err(fault) => fault,
                 }
