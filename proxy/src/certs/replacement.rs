@@ -122,7 +122,10 @@ impl Judge<'_> {
         match &verdict {
             Verdict::Valid => self.note_valid_path(new, &old.certificate),
             Verdict::Unverified(reason) => {
-                self.note_valid_path(new, &old.certificate);
+                // Intermediates that did not issue the leaf remain a defect, as at a start.
+                if new.certificate.defects.wrong_issuer.is_none() {
+                    self.note_valid_path(new, &old.certificate);
+                }
                 Arc::make_mut(&mut new.certificate).defects.gap = Some(reason.as_str().into());
             }
             Verdict::Refused { .. } | Verdict::Unknown => {}

@@ -253,6 +253,7 @@ impl Operator<'_> {
             ("broken-chain", "which is not in the file"),
             ("rekeyed", "with another key"),
             ("wrong-second", "\"CN=Lower\" was issued by"),
+            ("old-bundle", "was issued by \"CN=Former\""),
             ("reversed", "begins with a CA"),
             ("client", "not for TLS servers"),
         ] {
@@ -268,10 +269,6 @@ impl Operator<'_> {
             self.proxy("reload").success();
             assert_eq!(self.visit("a"), "200");
         }
-        // Former may be a private root.
-        self.install("b", "old-bundle");
-        self.proxy("reload").success();
-        self.expect(&[("no-intermediates", "b.hsm.test", "issued by \"CN=Former\"")], 0);
         self.install("b", "other-ca");
         self.proxy("reload").success();
         self.machine.run("cp root.crt ca.pem");
