@@ -59,7 +59,8 @@ impl Comparison<'_> {
         }
         self.client_auth(&mut site, old);
         self.list("ocsp", &mut site.ocsp, &old.ocsp);
-        let (new_acme, old_acme) = (&mut site.acme, &old.acme);
+        let new_acme = &mut site.acme;
+        let old_acme = &old.acme;
         for (key, purpose, path, previous) in [
             ("acme.ca", Purpose::AcmeCa, &mut new_acme.ca, &old_acme.ca),
             (
@@ -303,7 +304,8 @@ fn admits_nobody_new(
     if !keeps_client_auth || !has_same_clients || !keeps_restrictions(site, old) {
         return false;
     }
-    let (site, old) = (site.for_routes(), old.for_routes());
+    let site = site.for_routes();
+    let old = old.for_routes();
     let mut previous = old_rules.iter().peekable();
     for rule in rules {
         let new = rule.apply(&site);

@@ -79,7 +79,7 @@ pub(crate) struct Usage {
     pub(crate) in_memory: usize,
     /// The unreturned credit for bytes that were read, or are in files.
     pub(crate) elsewhere: usize,
-    /// What the peer will probably send next, within the streams' windows.
+    /// The bytes that the peer will probably send next, within the streams' windows.
     pub(crate) expected: usize,
     /// Whether a reader waits for the peer.
     pub(crate) is_starving: bool,
