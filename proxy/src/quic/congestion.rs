@@ -8,10 +8,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quinn_proto::RttEstimator;
-use quinn_proto::congestion::{Controller, ControllerFactory, Cubic};
+use quinn_proto::congestion::{Controller, ControllerFactory, Cubic, CubicConfig};
 
 /// A smaller delay may be jitter. This is the highest threshold of HyStart++ (RFC 9406).
 const MIN_QUEUE_DELAY: Duration = Duration::from_millis(16);
+
+/// A queue delays every packet, and jitter only some. Browsers acknowledge up to ten at a time.
+const MIN_DELAYED_PACKETS: u32 = 12;
 
 /// Below this window, the delay is probably caused by other traffic.
 const MIN_WINDOW: u64 = 48 * 1024;
@@ -24,15 +27,17 @@ pub(super) struct Factory;
 
 impl ControllerFactory for Factory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(HybridCubic { cubic: Cubic::new(Arc::default(), now, mtu), is_starting: true })
+        let cubic = Cubic::new(Arc::default(), now, mtu);
+        Box::new(HybridCubic { cubic, mtu, slow_start: Some(SlowStart::default()) })
     }
 }
 
 #[derive(Clone)]
 struct HybridCubic {
     cubic: Cubic,
-    /// Whether the path is in its first slow start.
-    is_starting: bool,
+    mtu: u16,
+    /// `None` after the first loss.
+    slow_start: Option<SlowStart>,
 }
 
 impl Controller for HybridCubic {
@@ -44,18 +49,30 @@ impl Controller for HybridCubic {
         app_limited: bool,
         rtt: &RttEstimator,
     ) {
-        let is_conservative =
-            self.is_starting && has_queue(self.window(), rtt.conservative(), rtt.min());
-        let bytes = if is_conservative { bytes / GROWTH_DIVISOR } else { bytes };
-        self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
+        let window = self.window();
+        let growth = match &mut self.slow_start {
+            Some(slow_start) => slow_start.on_ack(window, now - sent, rtt.min()),
+            None => Growth::Normal,
+        };
+        match growth {
+            Growth::Normal => self.cubic.on_ack(now, sent, bytes, app_limited, rtt),
+            Growth::Slow => self.cubic.on_ack(now, sent, bytes / GROWTH_DIVISOR, app_limited, rtt),
+            Growth::Undo => {
+                // Before its first loss, CUBIC has no state other than the window.
+                let mut config = CubicConfig::default();
+                config.initial_window((window / 2).max(MIN_WINDOW));
+                self.cubic = Cubic::new(Arc::new(config), now, self.mtu);
+            }
+        }
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost: u64) {
-        self.is_starting = false;
+        self.slow_start = None;
         self.cubic.on_congestion_event(now, sent, is_persistent, lost);
     }
 
     fn on_mtu_update(&mut self, mtu: u16) {
+        self.mtu = mtu;
         self.cubic.on_mtu_update(mtu);
     }
 
@@ -76,21 +93,74 @@ impl Controller for HybridCubic {
     }
 }
 
-/// Whether the round trip shows that the window already fills the link.
-fn has_queue(window: u64, rtt: Duration, min_rtt: Duration) -> bool {
-    window >= MIN_WINDOW && rtt > min_rtt + MIN_QUEUE_DELAY.max(min_rtt / 2)
+/// Detects that the window fills the link.
+#[derive(Clone, Default)]
+struct SlowStart {
+    /// The number of consecutive packets that were delayed.
+    delayed_packets: u32,
+    has_seen_queue: bool,
+}
+
+#[derive(Debug, PartialEq)]
+enum Growth {
+    Normal,
+    Slow,
+    /// The window has doubled since the delayed packets were sent, and filled the link before that.
+    /// The excess would stay in the link's queue, and delay every later response.
+    Undo,
+}
+
+impl SlowStart {
+    fn on_ack(&mut self, window: u64, rtt: Duration, min_rtt: Duration) -> Growth {
+        if rtt > min_rtt + MIN_QUEUE_DELAY.max(min_rtt / 2) {
+            self.delayed_packets = self.delayed_packets.saturating_add(1);
+        } else {
+            self.delayed_packets = 0;
+        }
+        if window < MIN_WINDOW || self.delayed_packets < MIN_DELAYED_PACKETS {
+            return Growth::Normal;
+        }
+        if self.has_seen_queue {
+            return Growth::Slow;
+        }
+        self.has_seen_queue = true;
+        Growth::Undo
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Returns the growth after 100 packets, whose round trips repeat these milliseconds.
+    fn growth(window: u64, rtts: &[u64], min_rtt: u64) -> Growth {
+        let mut slow_start = SlowStart::default();
+        let min_rtt = Duration::from_millis(min_rtt);
+        let rtts = rtts.iter().cycle().take(100).map(|rtt| Duration::from_millis(*rtt));
+        let mut growths: Vec<_> = rtts.map(|rtt| slow_start.on_ack(window, rtt, min_rtt)).collect();
+        growths.pop().unwrap()
+    }
+
     #[test]
     fn jitter_and_other_traffic_are_no_queue() {
-        let millis = Duration::from_millis;
-        assert!(has_queue(MIN_WINDOW, millis(160), millis(100)));
-        assert!(!has_queue(MIN_WINDOW, millis(140), millis(100)));
-        assert!(!has_queue(MIN_WINDOW, millis(10), millis(1)));
-        assert!(!has_queue(MIN_WINDOW / 2, millis(500), millis(100)));
+        assert_eq!(growth(MIN_WINDOW, &[160], 100), Growth::Slow);
+        assert_eq!(growth(MIN_WINDOW, &[140], 100), Growth::Normal);
+        assert_eq!(growth(MIN_WINDOW, &[110, 300, 300, 300, 300], 100), Growth::Normal);
+        assert_eq!(growth(MIN_WINDOW, &[10], 1), Growth::Normal);
+        assert_eq!(growth(MIN_WINDOW / 2, &[500], 100), Growth::Normal);
+    }
+
+    #[test]
+    fn a_client_that_is_often_busy_loses_one_doubling() {
+        let mut slow_start = SlowStart::default();
+        let mut growths = Vec::new();
+        for rtt in [100, 500, 100, 500, 100].map(Duration::from_millis) {
+            for _ in 0..2 * MIN_DELAYED_PACKETS {
+                growths.push(slow_start.on_ack(MIN_WINDOW, rtt, Duration::from_millis(100)));
+            }
+        }
+        growths.dedup();
+        let (normal, slow) = (&Growth::Normal, &Growth::Slow);
+        assert!(growths.iter().eq([normal, &Growth::Undo, slow, normal, slow, normal]));
     }
 }
