@@ -8,10 +8,9 @@ use crate::chain::Head;
 use crate::coverage::{Coverage, OmissionCause};
 use crate::file;
 use crate::management::{ManagementError, ManagementRecords};
-use crate::reader::{Reader, Trust};
+use crate::reader::{Reader, Trust, replicas_in};
 use crate::record::OwnedRecord;
 use crate::report::VerifyError;
-use crate::verify::replicas_in;
 
 /// For each replica, the sequence number and the head of the last record that was read.
 pub type Cursor = BTreeMap<u16, (u64, Head)>;

@@ -40,19 +40,17 @@ pub use entry::context::{MAX_RECORDED_CONTEXT, RecordedContext, detail_in_contex
 pub use entry::{ADMIN_RESET, Command, Entry, MAX_DETAIL, Outcome, Subject, User};
 pub use follower::{Cursor, Follower, MissingRecords, Step};
 pub use log::{AuditError, Damage, HeadLookup, Log, LogFiles, Sink};
-pub use management::{
-    Gap, ManagementError, ManagementRecords, ManagementWriter, verify_with_management,
-};
+pub use management::{Gap, ManagementError, ManagementRecords, ManagementWriter};
 pub use merged::Merged;
 pub use pairing::{Changes, UnfinishedChange};
 pub use peer::{CertificateSha256, Peer, network_of};
-pub use reader::{Reader, Trust};
+pub use reader::{Reader, Trust, replicas_in};
 pub use record::{OwnedRecord, Record};
 pub use report::{ReplicaReport, Report, VerifyError, Violation};
 pub use retention::{ExpiredSegments, Retention};
 pub use space::{DiskSpace, SpaceWarning};
 pub use verification::{UnauthenticatedRange, Verification, verify_past_failures};
-pub use verify::{read, replicas_in, verify, verify_own, verify_own_with};
+pub use verify::{read, verify, verify_own, verify_own_with, verify_with_management};
 
 /// The former name of [`ExpiredSegments`].
 #[deprecated(note = "renamed to `ExpiredSegments`")]

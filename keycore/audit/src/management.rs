@@ -12,17 +12,13 @@ mod quota;
 mod tests;
 mod writer;
 
-use core::ops::RangeInclusive;
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::checkpoint::{self, AuditKey};
+use crate::checkpoint::AuditKey;
 use crate::file;
-use crate::reader::Trust;
-use crate::record::{OwnedRecord, Record};
-use crate::report::{Report, VerifyError};
-use crate::verify::verify_own_with;
+use crate::record::OwnedRecord;
+use crate::report::VerifyError;
 pub use index::Gap;
 use index::Index;
 use quota::Owner;
@@ -73,55 +69,10 @@ pub enum ManagementError {
     },
 }
 
-/// Like [`verify_own_with`], and also verifies the management records of deleted segments. Returns
-/// those for each replica of the report, in the same order. `on_record` does not get them.
-///
-/// # Errors
-///
-/// [`ManagementError`] for the first violation.
-pub fn verify_with_management(
-    dir: &Path,
-    trust: Trust<'_>,
-    local_replicas: &RangeInclusive<u16>,
-    on_record: &mut dyn FnMut(&Record<'_>),
-) -> Result<(Report, Vec<ManagementRecords>), ManagementError> {
-    let mut stated = BTreeMap::new();
-    // The log is read first, because the engine writes an index before a checkpoint refers to it.
-    let report = verify_own_with(dir, trust, local_replicas, &mut |record| {
-        if let Some(next) = checkpoint::kept_before(&record.entry) {
-            stated.insert(record.replica, next);
-        }
-        on_record(record);
-    })?;
-    let kept = report.replicas.iter().map(|log| {
-        let key = trust.key.filter(|_| local_replicas.contains(&log.replica));
-        let stated = stated.get(&log.replica).copied().unwrap_or(0);
-        let kept = ManagementRecords::read(dir, log.replica, log.first, key, stated)?;
-        match kept.unaccepted_loss {
-            Some(last) => Err(ManagementError::Lost { replica: log.replica, last }),
-            None => Ok(kept),
-        }
-    });
-    let kept = kept.collect::<Result<_, _>>()?;
-    Ok((report, kept))
-}
-
 impl ManagementRecords {
     /// Reads the records before record `first`, at which the segments begin. The index must be
     /// signed by `key`, if there is one, and reach at least the sequence number `stated`.
-    pub(crate) fn read(
-        dir: &Path,
-        replica: u16,
-        first: u64,
-        key: Option<AuditKey>,
-        stated: u64,
-    ) -> Result<Self, ManagementError> {
-        let (kept, failures) = Self::read_intact(dir, replica, first, key, stated);
-        failures.into_iter().next().map_or_else(|| Ok(kept.unwrap_or_default()), Err)
-    }
-
-    /// Like [`Self::read`], but returns all failures, and the records of the intact files unless
-    /// the index is invalid.
+    /// Returns all failures, and the records of the intact files unless the index is invalid.
     pub(crate) fn read_intact(
         dir: &Path,
         replica: u16,

@@ -7,10 +7,9 @@ use crate::checkpoint;
 use crate::coverage::Coverage;
 use crate::file;
 use crate::management::{ManagementError, ManagementRecords, check_index};
-use crate::reader::{Reader, Trust};
+use crate::reader::{Reader, Trust, replicas_in};
 use crate::record::{OwnedRecord, Record};
 use crate::report::VerifyError;
-use crate::verify::replicas_in;
 
 /// The records of several replicas, ordered by time. Each replica's records stay in sequence order.
 /// Uses about 64 KiB of memory per replica, however long the logs are.

@@ -287,19 +287,23 @@ impl<'a> Reader<'a> {
     ///
     /// [`VerifyError::Broken`] if the log ends before its anchor.
     pub fn finish(self) -> Result<ReplicaReport, VerifyError> {
+        self.check_end()?;
+        Ok(self.report())
+    }
+
+    /// Checks that the records so far reach the anchor.
+    pub(crate) fn check_end(&self) -> Result<(), VerifyError> {
         match self.anchor {
             Some(anchor) if anchor.sequence >= self.chain.next => {
-                let path = self.segment.map_or(self.directory, |segment| segment.path);
-                let offset = path.metadata().map_or(0, |metadata| metadata.len());
-                let violation = Violation::RolledBack { anchor: anchor.sequence };
+                let path = self.segment.as_ref().map_or(&self.directory, |segment| &segment.path);
                 Err(VerifyError::Broken {
-                    path,
-                    offset,
+                    path: path.clone(),
+                    offset: path.metadata().map_or(0, |metadata| metadata.len()),
                     sequence: self.chain.next,
-                    wrong: violation,
+                    wrong: Violation::RolledBack { anchor: anchor.sequence },
                 })
             }
-            _ => Ok(self.report()),
+            _ => Ok(()),
         }
     }
 
@@ -426,6 +430,17 @@ impl<'a> Reader<'a> {
         let Chain { boot, head, .. } = *chain;
         Ok(Some(Record { replica: *replica, sequence: before.next, boot, head, entry }))
     }
+}
+
+/// Returns the numbers of the replicas that have a log under `dir`, in order.
+///
+/// # Errors
+///
+/// [`VerifyError::Io`] if the directory can't be read.
+pub fn replicas_in(dir: &Path) -> Result<Vec<u16>, VerifyError> {
+    let directories = file::replica_directories(dir)
+        .map_err(|source| VerifyError::Io { path: dir.to_owned(), source })?;
+    Ok(directories.into_iter().map(|(replica, _)| replica).collect())
 }
 
 /// Returns the signed fields if the record is a checkpoint. `before` and `after` are the chain

@@ -1,22 +1,21 @@
-//! Verification that continues after a failure, so that known damage can't hide a forgery.
+//! The offline verifier, which needs only the log files. It can continue after a failure, so that
+//! known damage can't hide a forgery.
 
 mod ranges;
 
-use core::mem;
 use core::ops::RangeInclusive;
-use std::collections::BTreeSet;
+use core::{mem, slice};
 use std::path::Path;
 
-use crate::checkpoint;
+use crate::checkpoint::{self, AuditKey};
 use crate::coverage::{Coverage, OmissionCause};
 use crate::entry::Subject;
 use crate::file;
 use crate::management::{ManagementError, ManagementRecords};
 use crate::pairing::Pairing;
-use crate::reader::{Reader, Resumed, Trust};
+use crate::reader::{Reader, Resumed, Trust, replicas_in};
 use crate::record::Record;
 use crate::report::{ReplicaReport, VerifyError, Violation};
-use crate::verify::replicas_in;
 use ranges::Ranges;
 pub use ranges::UnauthenticatedRange;
 
@@ -56,27 +55,51 @@ pub fn verify_past_failures(
     local_replicas: &RangeInclusive<u16>,
     on_record: &mut dyn FnMut(&Record<'_>),
 ) -> Result<Vec<Verification>, VerifyError> {
-    let present = replicas_in(dir)?;
-    if present.is_empty() {
-        return Err(VerifyError::Empty(dir.to_owned()));
+    let mut logs = Vec::new();
+    for verifier in verifiers(dir, trust, local_replicas)? {
+        logs.push(verifier.resume_after_failures(on_record).verify_management(dir));
     }
-    let anchored = trust.anchors.iter().filter(|it| it.sequence > 0).map(|it| it.replica);
-    let mut replicas: BTreeSet<_> = anchored.filter(|it| local_replicas.contains(it)).collect();
-    replicas.extend(&present);
-    let logs = replicas.into_iter().map(|replica| {
-        let trust = if local_replicas.contains(&replica) { trust } else { Trust::default() };
-        let mut verifier = Verifier::new(dir, replica, trust);
-        if present.contains(&replica) {
-            verifier.read_segments(on_record);
-        }
-        verifier.finish()
-    });
-    Ok(logs.collect())
+    logs.sort_by_key(|log| log.report.replica);
+    Ok(logs)
 }
 
-struct Verifier<'a> {
+/// Returns a verifier for each log under `dir`, in order, and then for each log that has an anchor
+/// but is missing. `trust` applies only to `local_replicas`.
+pub(crate) fn verifiers<'a>(
     dir: &'a Path,
     trust: Trust<'a>,
+    local_replicas: &RangeInclusive<u16>,
+) -> Result<impl Iterator<Item = Verifier<'a>>, VerifyError> {
+    let mut logs = Vec::new();
+    for replica in replicas_in(dir)? {
+        let trust = if local_replicas.contains(&replica) { trust } else { Trust::default() };
+        logs.push((replica, trust, Directory::Present));
+    }
+    if logs.is_empty() {
+        return Err(VerifyError::Empty(dir.to_owned()));
+    }
+    for anchor in trust.anchors {
+        let is_listed = logs.iter().any(|(replica, ..)| *replica == anchor.replica);
+        if anchor.sequence > 0 && local_replicas.contains(&anchor.replica) && !is_listed {
+            let trust = Trust { anchors: slice::from_ref(anchor), ..trust };
+            logs.push((anchor.replica, trust, Directory::Missing));
+        }
+    }
+    Ok(logs.into_iter().map(|(replica, trust, state)| Verifier::new(dir, replica, trust, state)))
+}
+
+/// Whether a replica's directory exists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Directory {
+    Present,
+    Missing,
+}
+
+/// Verifies the segments of one log.
+pub(crate) struct Verifier<'a> {
+    dir: &'a Path,
+    trust: Trust<'a>,
+    directory: Directory,
     reader: Reader<'a>,
     log: Verification,
     ranges: Ranges,
@@ -92,7 +115,7 @@ struct Verifier<'a> {
 }
 
 impl<'a> Verifier<'a> {
-    fn new(dir: &'a Path, replica: u16, trust: Trust<'a>) -> Self {
+    fn new(dir: &'a Path, replica: u16, trust: Trust<'a>, directory: Directory) -> Self {
         let reader = Reader::new(dir, replica, trust);
         let log = Verification {
             report: reader.report(),
@@ -106,6 +129,7 @@ impl<'a> Verifier<'a> {
         Self {
             dir,
             trust,
+            directory,
             reader,
             log,
             ranges: Ranges::new(1),
@@ -117,18 +141,49 @@ impl<'a> Verifier<'a> {
         }
     }
 
-    fn read_segments(&mut self, on_record: &mut dyn FnMut(&Record<'_>)) {
-        let replica = self.reader.replica();
+    pub(crate) fn replica(&self) -> u16 {
+        self.reader.replica()
+    }
+
+    /// Returns the first failure as an error. `on_record` gets only the records before it.
+    pub(crate) fn stop_at_failure(
+        mut self,
+        on_record: &mut dyn FnMut(&Record<'_>),
+    ) -> Result<Segments, VerifyError> {
+        self.read_records(on_record)?;
+        self.reader.check_end()?;
+        Ok(self.finish())
+    }
+
+    /// Collects all failures. `on_record` gets every readable record.
+    fn resume_after_failures(mut self, on_record: &mut dyn FnMut(&Record<'_>)) -> Segments {
+        while let Err(error) = self.read_records(on_record) {
+            self.add_failure(error);
+            if self.resumed == Some(Resumed::Nowhere) {
+                break;
+            }
+        }
+        if self.resumed.is_some() {
+            self.ranges.interrupt();
+        }
+        // An end that can't be read is no evidence of a rollback.
+        let is_unread =
+            matches!(self.resumed, Some(Resumed::AfterUnreadableSegment | Resumed::Nowhere));
+        if !is_unread && let Err(rollback) = self.reader.check_end() {
+            self.ranges.interrupt();
+            self.log.failures.push(rollback.into());
+        }
+        self.finish()
+    }
+
+    /// Reads up to the next failure, or to the end of the log.
+    fn read_records(&mut self, on_record: &mut dyn FnMut(&Record<'_>)) -> Result<(), VerifyError> {
+        if self.directory == Directory::Missing {
+            return Ok(());
+        }
+        let replica = self.replica();
         let anchor = self.trust.anchors.iter().find(|anchor| anchor.replica == replica);
-        while self.resumed != Some(Resumed::Nowhere) {
-            let record = match self.reader.next() {
-                Ok(Some(record)) => record,
-                Ok(None) => break,
-                Err(error) => {
-                    self.add_failure(error);
-                    continue;
-                }
-            };
+        while let Some(record) = self.reader.next()? {
             if self.first_read.is_none() && self.resumed.is_none() {
                 self.log.report.first = record.sequence;
                 self.ranges = Ranges::new(record.sequence);
@@ -150,12 +205,13 @@ impl<'a> Verifier<'a> {
             self.pairing.observe(&record);
             on_record(&record);
         }
+        Ok(())
     }
 
     fn add_failure(&mut self, error: VerifyError) {
         if self.first_read.is_none() && self.resumed.is_none() {
             // The header may be damaged, so the file's name says where the log begins.
-            let segments = file::list(&file::replica_directory(self.dir, self.reader.replica()));
+            let segments = file::list(&file::replica_directory(self.dir, self.replica()));
             let first = segments.unwrap_or_default().first().map_or(1, |(first, _)| *first);
             self.log.report.first = first;
             self.ranges = Ranges::new(first);
@@ -177,29 +233,44 @@ impl<'a> Verifier<'a> {
         }
     }
 
-    fn finish(self) -> Verification {
-        let Self { dir, reader, mut log, mut ranges, resumed, .. } = self;
+    fn finish(self) -> Segments {
+        let Self { dir, reader, mut log, ranges, .. } = self;
         let ReplicaReport { replica, first, records, checkpoints, signed_to, .. } = log.report;
         let is_running = file::is_being_written(&file::replica_directory(dir, replica));
         let changes = self.pairing.finish(is_running);
         log.report =
             ReplicaReport { first, records, checkpoints, signed_to, changes, ..reader.report() };
-        // An end that can't be read is no evidence of a rollback.
-        let is_unread = matches!(resumed, Some(Resumed::AfterUnreadableSegment | Resumed::Nowhere));
-        let rollback = reader.finish().err().filter(|_| !is_unread);
-        if resumed.is_some() || rollback.is_some() {
-            ranges.interrupt();
-        }
-        log.failures.extend(rollback.map(ManagementError::Log));
         log.unauthenticated = ranges.finish();
         for range in &log.unauthenticated {
             log.coverage.add(OmissionCause::Damaged, range.from, range.to, range.to_string());
         }
-
         // An export shows the management records before the first readable record.
         let before = self.first_read.unwrap_or(first);
-        let (kept, damage) =
-            ManagementRecords::read_intact(dir, replica, before, self.trust.key, self.stated);
+        Segments { log, key: self.trust.key, before, stated: self.stated }
+    }
+}
+
+/// The result for a log's segments, with what they require of its management records.
+pub(crate) struct Segments {
+    log: Verification,
+    key: Option<AuditKey>,
+    /// The sequence number before which only management records are left.
+    before: u64,
+    /// How far the log states that management records were copied.
+    stated: u64,
+}
+
+impl Segments {
+    pub(crate) fn into_report(self) -> ReplicaReport {
+        self.log.report
+    }
+
+    /// Adds the management records of deleted segments, and their failures. They are read after the
+    /// segments, because the engine writes an index before a checkpoint refers to it.
+    pub(crate) fn verify_management(self, dir: &Path) -> Verification {
+        let Self { mut log, key, before, stated } = self;
+        let ReplicaReport { replica, first, .. } = log.report;
+        let (kept, damage) = ManagementRecords::read_intact(dir, replica, before, key, stated);
         if let Some(kept) = kept {
             log.coverage.add_deleted(dir, first, &kept);
             log.management = kept;

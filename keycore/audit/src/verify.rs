@@ -1,4 +1,4 @@
-//! The offline verifier, which needs only the log files.
+//! The functions that run the verifier only up to the first violation.
 
 #[cfg(test)]
 mod tampering_tests;
@@ -8,13 +8,11 @@ mod tests;
 use core::ops::RangeInclusive;
 use std::path::Path;
 
-use keycore_wire::AuditAnchor;
-
-use crate::file;
-use crate::pairing::Pairing;
-use crate::reader::{Reader, Trust};
+use crate::management::{ManagementError, ManagementRecords};
+use crate::reader::Trust;
 use crate::record::Record;
-use crate::report::{ReplicaReport, Report, VerifyError, Violation};
+use crate::report::{Report, VerifyError};
+use crate::verification::verifiers;
 
 /// Verifies every record of all replicas' logs under `dir`. Engines may be writing meanwhile.
 ///
@@ -22,7 +20,7 @@ use crate::report::{ReplicaReport, Report, VerifyError, Violation};
 ///
 /// [`VerifyError`] for the first violation.
 pub fn verify(dir: &Path, trust: Trust<'_>) -> Result<Report, VerifyError> {
-    walk(dir, None, trust, &ALL_REPLICAS, &mut |_| {})
+    verify_own(dir, trust, &ALL_REPLICAS)
 }
 
 /// Like [`verify`], for the directory of one machine of a cluster. `local_replicas` are the numbers
@@ -51,7 +49,40 @@ pub fn verify_own_with(
     local_replicas: &RangeInclusive<u16>,
     on_record: &mut dyn FnMut(&Record<'_>),
 ) -> Result<Report, VerifyError> {
-    walk(dir, None, trust, local_replicas, on_record)
+    let mut replicas = Vec::new();
+    for verifier in verifiers(dir, trust, local_replicas)? {
+        replicas.push(verifier.stop_at_failure(on_record)?.into_report());
+    }
+    Ok(Report { replicas })
+}
+
+/// Like [`verify_own_with`], and also verifies the management records of deleted segments. Returns
+/// those for each replica of the report, in the same order. `on_record` does not get them.
+///
+/// # Errors
+///
+/// [`ManagementError`] for the first violation.
+pub fn verify_with_management(
+    dir: &Path,
+    trust: Trust<'_>,
+    local_replicas: &RangeInclusive<u16>,
+    on_record: &mut dyn FnMut(&Record<'_>),
+) -> Result<(Report, Vec<ManagementRecords>), ManagementError> {
+    let mut logs = Vec::new();
+    for verifier in verifiers(dir, trust, local_replicas)? {
+        logs.push(verifier.stop_at_failure(on_record)?);
+    }
+    let mut replicas = Vec::new();
+    let mut kept = Vec::new();
+    for segments in logs {
+        let log = segments.verify_management(dir);
+        if let Some(failure) = log.failures.into_iter().next() {
+            return Err(failure);
+        }
+        replicas.push(log.report);
+        kept.push(log.management);
+    }
+    Ok((Report { replicas }, kept))
 }
 
 /// Calls `on_record` with every record from the sequence number `from` on, of one replica or of
@@ -67,63 +98,22 @@ pub fn read(
     from: u64,
     on_record: &mut dyn FnMut(&Record<'_>),
 ) -> Result<Report, VerifyError> {
-    walk(dir, replica, Trust::default(), &ALL_REPLICAS, &mut |record| {
+    let mut on_selected = |record: &Record<'_>| {
         if record.sequence >= from {
             on_record(record);
         }
-    })
-}
-
-/// All possible replica numbers.
-const ALL_REPLICAS: RangeInclusive<u16> = 0..=u16::MAX;
-
-fn walk(
-    dir: &Path,
-    replica_filter: Option<u16>,
-    trust: Trust<'_>,
-    local_replicas: &RangeInclusive<u16>,
-    on_record: &mut dyn FnMut(&Record<'_>),
-) -> Result<Report, VerifyError> {
+    };
     let mut replicas = Vec::new();
-    for replica in replicas_in(dir)? {
-        if replica_filter.is_none_or(|selected| selected == replica) {
-            let trust = if local_replicas.contains(&replica) { trust } else { Trust::default() };
-            let mut reader = Reader::new(dir, replica, trust);
-            let mut pairing = Pairing::default();
-            while let Some(record) = reader.next()? {
-                pairing.observe(&record);
-                on_record(&record);
-            }
-            let is_engine_running = file::is_being_written(&file::replica_directory(dir, replica));
-            replicas.push(ReplicaReport {
-                changes: pairing.finish(is_engine_running),
-                ..reader.finish()?
-            });
+    for verifier in verifiers(dir, Trust::default(), &ALL_REPLICAS)? {
+        if replica.is_none() || replica == Some(verifier.replica()) {
+            replicas.push(verifier.stop_at_failure(&mut on_selected)?.into_report());
         }
     }
     if replicas.is_empty() {
         return Err(VerifyError::Empty(dir.to_owned()));
     }
-    let missing = |anchor: &&AuditAnchor| {
-        anchor.sequence > 0
-            && local_replicas.contains(&anchor.replica)
-            && !replicas.iter().any(|report| report.replica == anchor.replica)
-    };
-    if let Some(anchor) = trust.anchors.iter().find(missing).filter(|_| replica_filter.is_none()) {
-        let violation = Violation::RolledBack { anchor: anchor.sequence };
-        let path = file::replica_directory(dir, anchor.replica);
-        return Err(VerifyError::Broken { path, offset: 0, sequence: 1, wrong: violation });
-    }
     Ok(Report { replicas })
 }
 
-/// Returns the numbers of the replicas that have a log under `dir`, in order.
-///
-/// # Errors
-///
-/// [`VerifyError::Io`] if the directory can't be read.
-pub fn replicas_in(dir: &Path) -> Result<Vec<u16>, VerifyError> {
-    let directories = file::replica_directories(dir)
-        .map_err(|source| VerifyError::Io { path: dir.to_owned(), source })?;
-    Ok(directories.into_iter().map(|(replica, _)| replica).collect())
-}
+/// All possible replica numbers.
+const ALL_REPLICAS: RangeInclusive<u16> = 0..=u16::MAX;

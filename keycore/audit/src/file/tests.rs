@@ -7,7 +7,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::entry::{Command, Entry, Outcome, Subject};
-use crate::{AuditError, Log, Trust, verify};
+use crate::{AuditError, Log, Record, Trust, verify, verify_past_failures};
 
 fn entry(detail: &str) -> Entry<'_> {
     Entry {
@@ -44,6 +44,14 @@ fn write_log(count: usize) -> TempDir {
 
 fn segments(dir: &Path) -> Vec<PathBuf> {
     list(&replica_directory(dir, 0)).unwrap().into_iter().map(|(_, path)| path).collect()
+}
+
+/// Returns the numbers of the records that `hsm audit verify` reads, also after a failure.
+fn readable_records(dir: &Path) -> Vec<u64> {
+    let mut sequences = Vec::new();
+    let mut collect = |record: &Record<'_>| sequences.push(record.sequence);
+    verify_past_failures(dir, Trust::default(), &(0..=0), &mut collect).unwrap();
+    sequences
 }
 
 #[test]
@@ -104,8 +112,10 @@ fn tail_torn_at_any_byte_is_recovered() {
     let count_before = list(&replica_directory(dir.path(), 0)).unwrap().last().unwrap().0 - 1;
     for length in 0..original.len() {
         fs::write(&last, &original[..length]).unwrap();
+        let readable = readable_records(dir.path());
         let (mut log, recovery) = open_small(dir.path());
         let recovered = log.next_sequence() - 1;
+        assert_eq!(readable, Vec::from_iter(1..=recovered), "cut at {length}");
         assert!(
             (count_before..=14).contains(&recovered),
             "cut at {length}: {recovered} records are left"
@@ -170,6 +180,8 @@ fn a_hole_cuts_off_no_later_record_even_before_a_torn_tail() {
         fs::write(&last, [&bytes[..], &vec![0xa5; tail]].concat()).unwrap();
         assert!(matches!(open(dir.path(), 0), Err(OpenError::Damaged { .. })));
         assert_eq!(inspect_past_damage(dir.path(), 0, None).unwrap().last, 30);
+        let readable = readable_records(dir.path());
+        assert!(readable.ends_with(&Vec::from_iter(10..=30)), "{readable:?}");
         assert_eq!(open_past_damage(dir.path(), 0).unwrap().0.next, 31);
         assert_eq!(fs::read(&last).unwrap(), bytes);
     }

@@ -11,7 +11,8 @@ use super::*;
 use crate::file::{SegmentLimits, open_with};
 use crate::{
     ADMIN_RESET, AuditError, Command, Damage, Entry, Log, MAX_DETAIL, Merged, OmissionCause,
-    Outcome, Peer, Retention, Subject, User, detail_in_context,
+    Outcome, Peer, Record, Retention, Subject, Trust, User, detail_in_context,
+    verify_with_management,
 };
 
 /// The log of an engine, in which every checkpoint starts a segment.

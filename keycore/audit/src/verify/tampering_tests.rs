@@ -10,8 +10,8 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::entry::{Command, Entry, Outcome, Subject};
-use crate::file::{HEADER_LEN, SegmentLimits, replica_directory};
-use crate::{AuditKey, Head, Log};
+use crate::file::{self, HEADER_LEN, SegmentLimits, replica_directory};
+use crate::{AuditKey, Head, Log, Violation, verify_past_failures};
 
 const CLUSTER: ClusterId = ClusterId([0xcc; 16]);
 
@@ -99,12 +99,26 @@ fn replace_text(bytes: &mut [u8], from: &[u8], to: &[u8]) {
 /// The number of the first bad record and what is wrong with it, or `None` for an intact log.
 type Verdict = Option<(u64, Violation)>;
 
+/// Returns the verdict of `verify`, which must be the first failure of `hsm audit verify`.
 fn verdict(dir: &Path, trust: Trust<'_>) -> Verdict {
-    match verify(dir, trust) {
-        Ok(_) => None,
-        Err(VerifyError::Broken { sequence, wrong: violation, .. }) => Some((sequence, violation)),
-        Err(other) => panic!("{other}"),
+    let error = verify(dir, trust).err();
+    let logs = verify_past_failures(dir, trust, &ALL_REPLICAS, &mut |_| {}).unwrap();
+    let first_failure = logs.iter().flat_map(|log| &log.failures).next();
+    assert_eq!(first_failure.map(ToString::to_string), error.as_ref().map(ToString::to_string));
+    match error? {
+        VerifyError::Broken { sequence, wrong: violation, .. } => Some((sequence, violation)),
+        other => panic!("{other}"),
     }
+}
+
+/// The result of resuming after each failure: the number of records that are read, and the first
+/// and last record of the unauthenticated range.
+type Resumption = (u64, Option<(u64, Option<u64>)>);
+
+fn resumption(dir: &Path, trust: Trust<'_>) -> Resumption {
+    let log = verify_past_failures(dir, trust, &ALL_REPLICAS, &mut |_| {}).unwrap().remove(0);
+    assert!(log.unauthenticated.len() <= 1, "{:?}", log.unauthenticated);
+    (log.report.records, log.unauthenticated.first().map(|range| (range.first, range.last)))
 }
 
 /// Tampers with the log in the first directory. The second holds a copy of the log as it was after
@@ -116,21 +130,22 @@ fn every_tampering_is_reported_with_its_record() {
     let unchanged: Tampering = |_, _| {};
     // Two boots with 6 records and 3 checkpoints each, 18 in all. Segments end before a checkpoint.
     #[rustfmt::skip]
-    let table: [(&str, Tampering, Verdict, Verdict); 15] = [
-        // Columns: description, tampering, verdict without the key and anchor, verdict with them.
-        ("nothing", unchanged, None, None),
+    let table: [(&str, Tampering, Verdict, Verdict, Resumption); 15] = [
+        // Columns: description, tampering, verdict without the key and anchor, verdict with them,
+        // resumption with them.
+        ("nothing", unchanged, None, None, (18, None)),
         ("flipped bit", |dir, _| edit(&segments(dir)[0], |bytes| {
             let second = records(bytes)[1].clone();
             bytes[second.start + 20] ^= 4;
-        }), Some((2, Violation::Hash)), Some((2, Violation::Hash))),
+        }), Some((2, Violation::Hash)), Some((2, Violation::Hash)), (17, Some((1, Some(2))))),
         ("flipped bit in a header", |dir, _| edit(&segments(dir)[1], |bytes| bytes[30] ^= 1),
-            Some((8, Violation::NotContinued)), Some((8, Violation::NotContinued))),
+            Some((8, Violation::NotContinued)), Some((8, Violation::NotContinued)), (18, None)),
         ("flipped bit in a boot counter", |dir, _| edit(&segments(dir)[1], |bytes| bytes[15] ^= 2),
-            Some((8, Violation::Header)), Some((8, Violation::Header))),
+            Some((8, Violation::Header)), Some((8, Violation::Header)), (18, None)),
         ("deleted record", |dir, _| edit(&segments(dir)[0], |bytes| {
             let third = records(bytes)[2].clone();
             bytes.drain(third);
-        }), Some((3, Violation::Hash)), Some((3, Violation::Hash))),
+        }), Some((3, Violation::Hash)), Some((3, Violation::Hash)), (16, Some((1, Some(4))))),
         ("swapped records", |dir, _| edit(&segments(dir)[0], |bytes| {
             let ranges = records(bytes);
             let a = ranges[0].clone();
@@ -138,44 +153,46 @@ fn every_tampering_is_reported_with_its_record() {
             let swapped =
                 [&bytes[..a.start], &bytes[b.clone()], &bytes[a], &bytes[b.end..]].concat();
             *bytes = swapped;
-        }), Some((1, Violation::Hash)), Some((1, Violation::Hash))),
+        }), Some((1, Violation::Hash)), Some((1, Violation::Hash)), (15, Some((1, Some(3))))),
         ("truncated record", |dir, _| edit(segments(dir).last().unwrap(), |bytes| {
             bytes.truncate(bytes.len() - 9);
-        }), Some((18, Violation::Truncated)), Some((18, Violation::Truncated))),
+        }), Some((18, Violation::Truncated)), Some((18, Violation::Truncated)),
+            (17, Some((17, None)))),
         ("last two records cut off", |dir, _| edit(segments(dir).last().unwrap(), |bytes| {
             let ranges = records(bytes);
             bytes.truncate(ranges[ranges.len() - 2].start);
-        }), None, Some((17, Violation::RolledBack { anchor: 17 }))),
+        }), None, Some((17, Violation::RolledBack { anchor: 17 })), (16, Some((13, None)))),
         ("whole log rolled back", |dir, old| {
             fs::remove_dir_all(replica_directory(dir, 0)).unwrap();
             copy(&replica_directory(old, 0), &replica_directory(dir, 0));
-        }, None, Some((10, Violation::RolledBack { anchor: 17 }))),
+        }, None, Some((10, Violation::RolledBack { anchor: 17 })), (9, Some((9, None)))),
         ("last segment removed", |dir, _| fs::remove_file(segments(dir).last().unwrap()).unwrap(),
-            None, Some((17, Violation::RolledBack { anchor: 17 }))),
+            None, Some((17, Violation::RolledBack { anchor: 17 })), (16, Some((13, None)))),
         ("segment in the middle removed", |dir, _| fs::remove_file(&segments(dir)[1]).unwrap(),
             Some((8, Violation::MissingBefore { found: 17 })),
-            Some((8, Violation::MissingBefore { found: 17 }))),
+            Some((8, Violation::MissingBefore { found: 17 })), (9, Some((4, Some(16))))),
         ("whole log removed", |dir, _| {
             fs::remove_dir_all(replica_directory(dir, 0)).unwrap();
             extend(dir, 1, 1, 1);
-        }, None, Some((1, Violation::RolledBack { anchor: 17 }))),
+        }, None, Some((1, Violation::RolledBack { anchor: 17 })), (0, Some((1, None)))),
         ("log of another replica", |dir, _| {
             fs::remove_dir_all(replica_directory(dir, 0)).unwrap();
             extend(dir, 1, 1, 12);
             fs::rename(replica_directory(dir, 1), replica_directory(dir, 0)).unwrap();
-        }, Some((1, Violation::Header)), Some((1, Violation::Header))),
+        }, Some((1, Violation::Header)), Some((1, Violation::Header)), (17, Some((1, None)))),
         ("log of another cluster", |dir, _| {
             fs::remove_dir_all(replica_directory(dir, 0)).unwrap();
             extend(dir, 0, 2, 12);
-        }, None, Some((4, Violation::Signature))),
+        }, None, Some((4, Violation::Signature)), (17, Some((1, None)))),
         ("rewritten with valid hashes", |dir, _| {
             edit(&segments(dir)[0], |bytes| {
                 replace_text(bytes, b"replica 0, 2th", b"replica 0, 9th");
                 forge_chain(bytes);
             });
-        }, Some((8, Violation::NotContinued)), Some((4, Violation::Signature))),
+        }, Some((8, Violation::NotContinued)), Some((4, Violation::Signature)),
+            (18, Some((1, Some(7))))),
     ];
-    for (name, tamper, expected_untrusted, expected_trusted) in table {
+    for (name, tamper, expected_untrusted, expected_trusted, expected_resumption) in table {
         let dir = tempfile::tempdir().unwrap();
         let old = tempfile::tempdir().unwrap();
         extend(dir.path(), 0, 1, 6);
@@ -189,6 +206,7 @@ fn every_tampering_is_reported_with_its_record() {
         );
         let trust = Trust { key: Some(public_key(1)), anchors: &[anchor] };
         assert_eq!(verdict(dir.path(), trust), expected_trusted, "{name}, with key and anchor");
+        assert_eq!(resumption(dir.path(), trust), expected_resumption, "{name}, resumed");
     }
 }
 
@@ -262,4 +280,21 @@ fn verify_own_checks_anchors_only_for_own_replicas() {
     let VerifyError::Broken { wrong: violation, path, .. } = removed else { panic!("{removed}") };
     assert_eq!(violation, Violation::RolledBack { anchor: anchors[3].sequence });
     assert_eq!(path, replica_directory(dir.path(), 129));
+}
+
+#[test]
+fn verify_stops_at_the_first_violation_in_an_existing_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let anchors = [0, 1, 2].map(|replica| extend(dir.path(), replica, 1, 2));
+    fs::remove_dir_all(replica_directory(dir.path(), 0)).unwrap();
+    let (_, segment) = file::list(&replica_directory(dir.path(), 1)).unwrap().remove(0);
+    edit(&segment, |bytes| replace_text(bytes, b"2th", b"9th"));
+    let trust = Trust { key: Some(public_key(1)), anchors: &anchors };
+    let mut seen = Vec::new();
+    let error = verify_own_with(dir.path(), trust, &ALL_REPLICAS, &mut |record| {
+        seen.push((record.replica, record.sequence));
+    })
+    .unwrap_err();
+    assert!(matches!(error, VerifyError::Broken { wrong: Violation::Hash, .. }), "{error}");
+    assert_eq!(seen, [(1, 1)]);
 }

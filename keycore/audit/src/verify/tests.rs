@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::*;
-use crate::{Command, Entry, Log, Outcome, Peer, Subject, User};
+use crate::{Command, Entry, Log, Outcome, Peer, Subject, User, Violation, file};
 
 fn entry(n: u64, detail: &str) -> Entry<'_> {
     Entry {

@@ -5,7 +5,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{SHA256, digest};
-use keycore_audit::{Trust, VerifyError, read, verify};
+use keycore_audit::{
+    ManagementError, Record, Trust, Verification, VerifyError, read, verify, verify_past_failures,
+};
 
 /// Length of a segment's header.
 pub(crate) const HEADER_LEN: usize = 56;
@@ -17,7 +19,7 @@ pub(crate) fn segment_path(log: &Path, first: u64) -> PathBuf {
 
 /// Makes `bytes` the only segment. Either the log verifies, and its records are read with
 /// consecutive numbers; or the verifier reports an error, and no record from the bad one on is
-/// returned.
+/// returned. A verifier that resumes after the error returns at least the same records.
 pub(crate) fn segment_verifies(log: &Path, bytes: &[u8]) -> bool {
     fs::create_dir_all(log.join("engine-0")).unwrap();
     // A segment whose name contradicts its header would be refused unread.
@@ -36,6 +38,8 @@ pub(crate) fn segment_verifies(log: &Path, bytes: &[u8]) -> bool {
         next = record.sequence.checked_add(1);
     });
     let verify_result = verify(log, Trust::default());
+    let resumed = verify_and_resume(log, Trust::default(), &mut |_| {});
+    assert!(resumed.report.records >= records);
     fs::remove_file(path).unwrap();
     match (verify_result, read_result) {
         (Ok(report), Ok(again)) => {
@@ -51,6 +55,25 @@ pub(crate) fn segment_verifies(log: &Path, bytes: &[u8]) -> bool {
         }
         (one, other) => panic!("{one:?}, and then {other:?}"),
     }
+}
+
+/// Verifies the log of replica 0 as `hsm audit verify` does, and checks that `verify` agrees.
+pub(crate) fn verify_and_resume(
+    log: &Path,
+    trust: Trust<'_>,
+    on_record: &mut dyn FnMut(&Record<'_>),
+) -> Verification {
+    let resumed = verify_past_failures(log, trust, &(0..=0), on_record).unwrap().remove(0);
+    match (verify(log, trust), resumed.failures.first()) {
+        (Err(error), Some(failure)) => assert_eq!(error.to_string(), failure.to_string()),
+        // `verify` does not read the management records, whose index a checkpoint can require.
+        (Ok(report), None | Some(ManagementError::Damaged { .. })) => {
+            assert_eq!(report.replicas[0], resumed.report);
+            assert_eq!(resumed.unauthenticated, []);
+        }
+        (stopped, failure) => panic!("{stopped:?}, but the first failure is {failure:?}"),
+    }
+    resumed
 }
 
 /// Builds a segment from arbitrary entries, with correct sequence numbers and hashes, as anyone who

@@ -5,6 +5,7 @@
 mod checks;
 #[path = "../../../wire/tests/malformed/mutation.rs"]
 mod mutation;
+mod tampering;
 
 use std::fs;
 
@@ -121,4 +122,19 @@ fn mutated_entries_with_recomputed_hashes_are_read_or_refused() {
         assert_eq!(checks::segment_verifies(directory.path(), &bytes), is_valid, "{first}");
     }
     assert!(verified > 1000 && refused > 1000, "{verified} verified, {refused} refused");
+}
+
+#[test]
+fn tampering_hides_no_intact_segment_and_no_change() {
+    let directory = directory();
+    let signed = tampering::SignedLog::new();
+    assert!(signed.verifies_after(directory.path(), &[]));
+    let mut random = Random(9);
+    let mut refused = 0;
+    for _ in 0..3000 {
+        let length = tampering::EDIT_LEN * (1 + random.below(6));
+        let edits: Vec<_> = (0..length).map(|_| random.below(256).to_le_bytes()[0]).collect();
+        refused += usize::from(!signed.verifies_after(directory.path(), &edits));
+    }
+    assert!(refused > 2000, "{refused} refused");
 }
