@@ -263,7 +263,10 @@ impl BySuiteOrder {
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         // Tickets instead of a cache: they work on every worker, and cost no memory and no lock.
         config.session_storage = Arc::new(NoServerSessionStorage {});
-        config.ticketer = ticketer;
+        config.ticketer = match &policy.client_certificates {
+            Some(clients) => Arc::new(handshake::VerifyingTicketer::new(ticketer, clients.clone())),
+            None => ticketer,
+        };
         // One ticket instead of rustls's default of two: an HTTP/2 browser opens one connection,
         // and each resumption issues the next ticket. Clients that need more can request them (RFC
         // 9149).

@@ -26,6 +26,7 @@ use crate::certs::cnsa2;
 use crate::certs::health::{Dependency, Problem, is_issued_by};
 use crate::config::ClientAuth;
 use crate::file_loader::FileLoader;
+use crate::signing::in_progress::InProgress;
 use crl::Crl;
 use hsm_proxy_config::trust::pinned::PinnedCertificates;
 use revocation::{Revocations, revokes_anchor};
@@ -181,19 +182,40 @@ impl ClientCertificates {
         Arc::<Verifier>::clone(&self.verifier)
     }
 
+    /// Whether `handshake` may resume a session with this chain, leaf first.
+    pub(crate) fn may_resume(
+        &self,
+        chain: Vec<CertificateDer<'static>>,
+        handshake: &InProgress,
+    ) -> bool {
+        let [leaf, intermediates @ ..] = &chain[..] else { return self.accepts(&[]) };
+        // Anybody can copy a ticket, so a refusal must not cause a finding.
+        let is_valid = self.verifier.verify(leaf, intermediates, UnixTime::now()).is_ok();
+        if is_valid {
+            handshake.verified_chain.set(chain);
+        }
+        is_valid
+    }
+
     /// Returns the proof that a client's identity requires, after its handshake.
     ///
-    /// rustls takes the chain of a resumed session from the ticket without verifying it, but it may
-    /// have expired since. The lists are checked again too, so that the proof does not depend on
-    /// the verifier's deferred refusal.
+    /// The verifier or [`Self::may_resume`] has normally passed this chain. Any other is verified
+    /// here, so that the proof depends neither on a deferred refusal nor on the ticketer.
     pub(crate) fn admit<'a>(
         &self,
         chain: Option<&'a [CertificateDer<'static>]>,
-        is_resumed: bool,
+        handshake: &InProgress,
     ) -> Result<AdmittedChain<'a>, rustls::Error> {
-        let chain = chain.unwrap_or_default();
+        self.admit_chain(chain.unwrap_or_default(), &handshake.verified_chain.take())
+    }
+
+    fn admit_chain<'a>(
+        &self,
+        chain: &'a [CertificateDer<'static>],
+        verified: &[CertificateDer<'static>],
+    ) -> Result<AdmittedChain<'a>, rustls::Error> {
         if let [leaf, intermediates @ ..] = chain
-            && (is_resumed || self.verifier.has_lists())
+            && chain != verified
         {
             self.verifier.verify_authenticated(leaf, intermediates, UnixTime::now())?;
         }

@@ -114,6 +114,11 @@ impl Transport {
         }
     }
 
+    /// Whether the connection is closed, and its closing period is over.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.connection.is_drained()
+    }
+
     /// Ready when [`Self::drive`] has something to do.
     pub(crate) fn poll_work(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.registration.poll_work(cx).is_ready() {

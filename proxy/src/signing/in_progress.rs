@@ -33,6 +33,8 @@ pub(crate) struct InProgress {
     pub(crate) lacks_tls13: Cell<bool>,
     /// The client's certificates, if it is to be refused as soon as it has proven its key.
     pub(crate) refused_chain: Cell<Vec<CertificateDer<'static>>>,
+    /// The client's certificates, if they have passed all checks in this handshake.
+    pub(crate) verified_chain: Cell<Vec<CertificateDer<'static>>>,
     /// The engine that signed, once one has.
     signed_by: RefCell<Option<Arc<str>>>,
     /// How long that engine took for the signature, if it reports that.
@@ -116,6 +118,7 @@ impl InProgress {
             certificate,
             lacks_tls13: Cell::new(false),
             refused_chain: Cell::default(),
+            verified_chain: Cell::default(),
             signed_by,
             engine_time,
             signature,

@@ -8,6 +8,7 @@ mod handshake_io;
 mod offered_tickets;
 mod quic;
 mod reject;
+mod resumption;
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -34,6 +35,7 @@ pub(crate) use handshake_io::HandshakeIo;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use quic::fuzz::QUIC_PADDING;
 pub(crate) use quic::{EstablishedQuic, QuicTls};
+pub(crate) use resumption::VerifyingTicketer;
 
 use alert::{
     ACCESS_DENIED, HANDSHAKE_FAILURE, INTERNAL_ERROR, MISSING_EXTENSION, NO_APPLICATION_PROTOCOL,
@@ -221,7 +223,7 @@ impl Handshaker {
             boxed_output(&mut *accept).await
         });
         match self.in_fibers(handshake, &progress, limits.timer).await? {
-            Ok(stream) => establish(stream, info.sni, site, progress.take_signer()).await,
+            Ok(stream) => establish(stream, info.sni, site, &progress).await,
             Err((error, handshake_io)) => {
                 Err(Box::pin(abort(error, handshake_io, &progress, site)).await)
             }

@@ -168,16 +168,17 @@ fn session_does_not_outlive_the_client_certificate() {
             .versions(&[version])
             .with_certificate(&ca.issue_until("alice", 1, soon));
         let exchange = |client: &Client| {
-            let mut connection = client.connect("a.example").ok()?;
-            connection.probe().ok()?;
-            Some(connection.tls().handshake_kind() == Some(HandshakeKind::Resumed))
+            let mut connection = client.connect("a.example")?;
+            connection.probe()?;
+            std::io::Result::Ok(connection.tls().handshake_kind() == Some(HandshakeKind::Resumed))
         };
-        assert_eq!(exchange(&client), Some(false));
-        assert_eq!(exchange(&client), Some(true));
+        assert!(!exchange(&client).unwrap());
+        assert!(exchange(&client).unwrap());
         // The only way is to wait for the clock. X.509 counts whole seconds.
         while SystemTime::now() < soon + Duration::from_secs(1) {
             std::thread::sleep(Duration::from_millis(50));
         }
-        assert_eq!(exchange(&client), None, "{version:?}");
+        let error = exchange(&client).unwrap_err().to_string();
+        assert!(error.contains("alert: CertificateExpired"), "{version:?}: {error}");
     }
 }

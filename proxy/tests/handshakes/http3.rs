@@ -114,6 +114,33 @@ fn a_site_that_requires_a_certificate_does_so_over_quic() {
 }
 
 #[test]
+fn a_session_whose_client_certificate_has_expired_gets_an_alert_over_quic() {
+    let ca = ClientCa::new();
+    let mut config = config(&[&[A]]);
+    config.sites[0].client_auth = Some(ClientAuth::Require);
+    config.sites[0].client_ca = Some(ca.file());
+    let proxy = TestProxy::start(config, Signing::Immediate);
+    with_clients(async {
+        let soon = std::time::SystemTime::now() + Duration::from_secs(3);
+        let certificate = ca.issue_until("alice", 1, soon);
+        let alice = Client::new(&proxy).with_certificate(&certificate).over_quic();
+        for _ in 0..2 {
+            alice.connect(A).await.unwrap().get("/").await.unwrap();
+        }
+        assert_eq!(proxy.signatures(), 1, "the second handshake is resumed");
+        // The only way is to wait for the clock. X.509 counts whole seconds.
+        while std::time::SystemTime::now() < soon + Duration::from_secs(1) {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        let error = match alice.connect(A).await {
+            Ok(connection) => connection.quic.closed().await.to_string(),
+            Err(error) => error.to_string(),
+        };
+        assert!(error.contains("error 45"), "certificate_expired: {error}");
+    });
+}
+
+#[test]
 fn a_client_whose_ca_has_no_list_is_refused_over_every_transport() {
     let [ca, namesake] = [ClientCa::new(), ClientCa::new()];
     for (lists, is_served) in [(vec![&namesake], false), (vec![&namesake, &ca], true)] {

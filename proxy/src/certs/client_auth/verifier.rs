@@ -67,7 +67,7 @@ impl Verifier {
         Self { roots, revocations, ..self }
     }
 
-    pub(super) fn has_lists(&self) -> bool {
+    fn has_lists(&self) -> bool {
         !self.revocations.is_empty()
     }
 
@@ -107,7 +107,7 @@ impl Verifier {
         refusals.chain(self.revocations.warnings.iter().cloned())
     }
 
-    fn verify(
+    pub(super) fn verify(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -218,14 +218,15 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        let chain = [end_entity].into_iter().chain(intermediates).map(|it| it.clone().into_owned());
         match (self.verify(end_entity, intermediates, now), in_progress::current()) {
+            (Ok(()), Some(handshake)) => handshake.verified_chain.set(chain.collect()),
             // The next message is refused instead, once its signature shows that the client has the
             // key. Otherwise a mere copy of a certificate could cause a critical finding.
             (Err(Refusal::NoUsableList(error)), Some(handshake))
                 if !self.revocations.foresees(&error) =>
             {
-                let chain = [end_entity].into_iter().chain(intermediates);
-                handshake.refused_chain.set(chain.map(|it| it.clone().into_owned()).collect());
+                handshake.refused_chain.set(chain.collect());
             }
             (result, _) => result?,
         }

@@ -14,6 +14,7 @@ use crate::challenges::ACME_TLS;
 use crate::peers::client_identity::ClientIdentity;
 use crate::peers::connection::{Handshake, Protocol};
 use crate::peers::socket::Socket;
+use crate::signing::in_progress::InProgress;
 use crate::sites::Site;
 
 /// A finished handshake.
@@ -34,7 +35,7 @@ pub(super) async fn establish(
     mut stream: Box<TlsStream<HandshakeIo<Socket>>>,
     sni: Option<Arc<str>>,
     site: &Arc<Site>,
-    signed_by: Option<Arc<str>>,
+    progress: &InProgress,
 ) -> Result<Accepted<Socket>, HandshakeError> {
     let client_auth = site.policy.client_certificates.as_ref();
     let stream_site = site.stream.is_some().then(|| Arc::clone(site));
@@ -60,12 +61,11 @@ pub(super) async fn establish(
         return Ok(Accepted::AcmeValidation);
     }
     let connection = stream.get_ref().1;
-    let is_resumed = connection.handshake_kind() == Some(HandshakeKind::Resumed);
-    let admitted = client_auth.map(|it| it.admit(connection.peer_certificates(), is_resumed));
+    let admitted = client_auth.map(|it| it.admit(connection.peer_certificates(), progress));
     let admitted = admitted.transpose().map_err(HandshakeError::Tls)?;
     let identity = admitted.as_ref().map(ClientIdentity::from_chain);
     let protocol = protocol(connection);
-    let handshake = handshake_details(connection, signed_by);
+    let handshake = handshake_details(connection, progress.take_signer());
     Ok(Accepted::Client(Box::new(Established {
         stream,
         sni,

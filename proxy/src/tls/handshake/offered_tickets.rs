@@ -1,5 +1,7 @@
 //! Extracts the tickets (RFC 8446, section 4.2.11; RFC 5077) and the versions from a ClientHello.
-//! rustls does not expose them.
+//! Also reads the sessions in tickets. rustls exposes none of these.
+
+use rustls::pki_types::CertificateDer;
 
 /// Maximum number of tickets to examine. Browsers offer one.
 const MAX_TICKETS: usize = 8;
@@ -33,6 +35,28 @@ pub(super) fn session_matches_name(mut session: &[u8], name: Option<&str>) -> bo
         }
         _ => false,
     }
+}
+
+/// Returns the client's certificates in a decrypted session, leaf first. This relies on rustls's
+/// encoding. If that changes, sites with client certificates merely stop resuming sessions.
+pub(super) fn session_chain(mut session: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
+    const VERSION_AND_SUITE: usize = 2 + 2;
+
+    let session = &mut session;
+    if take(session, 1)? == [1] {
+        let _name = vector::<1>(session)?;
+    }
+    take(session, VERSION_AND_SUITE)?;
+    let _secret = vector::<1>(session)?;
+    let _is_extended = take(session, 1)?;
+    let mut chain = Vec::new();
+    if take(session, 1)? == [1] {
+        let mut list = vector::<3>(session)?;
+        while !list.is_empty() {
+            chain.push(vector::<3>(&mut list)?.to_vec().into());
+        }
+    }
+    Some(chain)
 }
 
 /// Returns the next record's content, if it belongs to a handshake.

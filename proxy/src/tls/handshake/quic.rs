@@ -12,11 +12,12 @@ use std::io;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use handshake_fiber::Fiber;
 use quinn_proto::{ConnectionError, crypto};
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::alert::{Refusal, UNRECOGNIZED_NAME};
 use super::{
@@ -30,6 +31,10 @@ use crate::signing::in_progress::InProgress;
 use crate::sites::Site;
 use crate::tls::{Tls, TransportKind};
 use session::{ConfigRequest, HandshakeData, SessionFactory};
+
+/// Limits the closing period of a refused connection, which the client could prolong. It only has
+/// to cover the packets that the client has sent before the alert arrives.
+const ALERT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The TLS state of an incoming QUIC connection, before its ClientHello.
 pub(crate) struct QuicTls {
@@ -132,7 +137,18 @@ impl Handshaker {
             };
             let failed = |reason| handshake_error(reason, &factory, admitted.as_ref());
             let mut transport = step_result.map_err(failed)?;
-            let data = transport.handshake().map_err(failed)?;
+            let data = match transport.handshake() {
+                Ok(data) => data,
+                Err(reason) => {
+                    let is_alert = matches!(reason, ConnectionError::TransportError(_));
+                    let error = failed(reason);
+                    let policy = admitted.as_ref().map(|it| &it.site.policy);
+                    if is_alert && policy.is_some_and(|it| it.client_certificates.is_some()) {
+                        Box::pin(repeat_alert(transport)).await;
+                    }
+                    return Err(error);
+                }
+            };
             if let (Some(Ok(data)), Some(admitted)) =
                 (data.map(Box::<dyn Any>::downcast), &admitted)
             {
@@ -196,13 +212,26 @@ impl Handshaker {
     }
 }
 
+/// Keeps a refused connection for its closing period (RFC 9000, section 10.2.1). A client sends its
+/// first requests right after its certificate. Without a connection, they would get a stateless
+/// reset, which hides the alert.
+async fn repeat_alert(mut transport: Box<Transport>) {
+    let closing = async {
+        while !transport.is_drained() {
+            poll_fn(|cx| transport.poll_work(cx)).await;
+            transport.drive();
+        }
+    };
+    let _ = timeout(ALERT_TIMEOUT, closing).await;
+}
+
 fn establish(
     transport: Box<Transport>,
     HandshakeData { handshake, certificates }: HandshakeData,
     Admitted { site, progress }: &Admitted<'_>,
 ) -> Result<EstablishedQuic, HandshakeError> {
     let client_auth = site.policy.client_certificates.as_ref();
-    let admitted = client_auth.map(|it| it.admit(certificates.as_deref(), handshake.resumed));
+    let admitted = client_auth.map(|it| it.admit(certificates.as_deref(), progress));
     let admitted = admitted.transpose().map_err(HandshakeError::Tls)?;
     Ok(EstablishedQuic {
         transport,

@@ -147,8 +147,10 @@ fn crls_that_are_missing_are_reported() {
     let verified = clients.verifier().verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
     assert!(verified.is_err());
     assert_findings(&clients, &[]);
-    for is_resumed in [false, true] {
-        assert!(clients.admit(Some(&chain), is_resumed).is_err());
+    // Only the chain that the handshake has verified is not verified again.
+    assert!(clients.admit_chain(&chain, &chain).is_ok());
+    for verified in [&[], &chain[..1], &client(8, &one)] {
+        assert!(clients.admit_chain(&chain, verified).is_err());
         assert_findings(&clients, &["critical: a client was refused"]);
     }
 
