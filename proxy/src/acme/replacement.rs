@@ -1,4 +1,6 @@
-//! Keeps a renewal from replacing a certificate that works with one that clients refuse.
+//! Decides whether an order stores its certificate, or fails so that it is retried.
+//!
+//! This does not decide what clients get: [`Judge`] does that when the stored chain is loaded.
 
 use std::sync::Arc;
 
@@ -23,8 +25,9 @@ pub(super) fn check_replacement(
 ) -> Result<(), AcmeError> {
     // The CA's clock may be ahead.
     let now = OffsetDateTime::now_utc().max(issued.validity().not_before);
-    // The trust store may be outdated, so a certificate is stored in time regardless. The proxy
-    // then still serves the current one for as long as it can.
+    // In the current certificate's last hour, `Judge` serves even a chain without a valid path,
+    // because the trust store may be outdated. Retries may be six hours apart, so that chain
+    // must have been stored well before.
     if now + renewal::lifetime(current) / 6 >= current.first_expiry() {
         return Ok(());
     }
