@@ -13,7 +13,7 @@ use std::sync::Arc;
 use time::OffsetDateTime;
 
 pub(crate) use hold_back::{Held, Reloaded};
-pub(crate) use shared_resources::{Required, SharedResources};
+pub(crate) use shared_resources::{Required, SharedResources, StartErrors};
 pub use start_error::StartError;
 
 use crate::acme::AcmePlan;

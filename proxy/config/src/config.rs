@@ -124,6 +124,10 @@ pub use upstream_url::UpstreamProtocol;
 pub use upstream_url::{InvalidUpstream, UpstreamAddress, UpstreamScheme, UpstreamUrl};
 use violation::Violation;
 
+/// Maximum size of a page in `error-pages`, in bytes. All pages are kept in memory.
+#[doc(hidden)]
+pub const MAX_ERROR_PAGE_SIZE: usize = 256 * 1024;
+
 /// A complete, validated configuration. The files, sockets and addresses that it refers to have not
 /// been checked.
 #[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..Default::default()`.")]
@@ -166,10 +170,10 @@ pub struct Config {
     /// The keys of access control that `[site-defaults]` sets. They affect only warnings.
     #[serde(skip)]
     pub default_access_keys: Vec<&'static str>,
-    /// The address rules of `[site-defaults]`. They affect only warnings.
+    /// A site without hosts that has only the settings of `[site-defaults]`, if that table exists.
     #[serde(skip)]
     #[doc(hidden)]
-    pub default_addresses: Option<AddressFilter>,
+    pub default_settings: Option<Box<SiteSettings>>,
     /// The sites to serve.
     #[serde(rename = "site")]
     pub sites: Vec<SiteSettings>,
@@ -240,7 +244,7 @@ impl Config {
         if let Some(defaults) = &defaults {
             defaults.apply(&mut config.sites, &main.text);
             config.default_access_keys = defaults.access_keys();
-            config.default_addresses = defaults.addresses();
+            config.default_settings = Some(Box::new(defaults.settings()));
         }
         let mut sources = include::read(&config.include, &main)?;
         for source in sources.iter().filter(|source| !source.text.is_empty()) {

@@ -16,6 +16,7 @@ mod dependencies;
 mod directives;
 mod document;
 mod dump;
+mod error_pages;
 mod explore;
 mod files;
 #[cfg(feature = "fuzzing")]

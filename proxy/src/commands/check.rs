@@ -31,6 +31,7 @@ use crate::certs::ocsp;
 use crate::config::{Config, HostPattern, SiteSettings, UpstreamSettings};
 use crate::file_loader::FileLoader;
 use crate::finding::{Finding, Kind};
+use crate::generation::{StartError, StartErrors};
 use crate::observe::traces::Exporter;
 use crate::signing::Side;
 use crate::signing::engine_keys::EngineKeys;
@@ -68,11 +69,12 @@ pub(crate) fn check_all(
     now: OffsetDateTime,
 ) -> Outcome {
     let mut outcome = Outcome::default();
-    let mut load_errors = start::load_errors(config, keys);
+    let StartErrors { mut fatal, files: mut unusable } = start::load_errors(config, keys);
     if file_io::is_any_hanging() {
         // The other checks have no timeouts.
-        let skipped = cant_start("a file does not respond, so the other checks were skipped");
-        outcome.fail("start", load_errors.iter().map(cant_start).chain([skipped]));
+        let skipped = unusable_file("a file does not respond, so the other checks were skipped");
+        outcome.fail("start", fatal.iter().map(cant_start));
+        outcome.fail("files", unusable.iter().map(unusable_file).chain([skipped]));
         let warnings = files::root_warnings(config, &files::ExposedFiles::new(config));
         outcome.warn(Rule::Advice, CONFIGURATION, warnings);
         return outcome;
@@ -95,13 +97,16 @@ pub(crate) fn check_all(
     }
     let reported: HashSet<_> =
         outcome.entries().filter(|it| it.is_error).map(|it| &it.message).collect();
-    load_errors.retain(|error| {
+    let is_unreported = |error: &StartError| {
         let mut causes = successors(Some::<&dyn Error>(error), |&it| it.source());
         !causes.any(|cause| reported.contains(&cause.to_string()))
-    });
+    };
+    fatal.retain(is_unreported);
+    unusable.retain(is_unreported);
     let (errors, warnings): (Vec<_>, _) =
         start::check(config, file).entries.into_iter().partition(|it| it.is_error);
-    outcome.fail("start", load_errors.iter().map(cant_start).chain(errors));
+    outcome.fail("start", fatal.iter().map(cant_start).chain(errors));
+    outcome.fail("files", unusable.iter().map(unusable_file));
     outcome.warn(Rule::Advice, CONFIGURATION, config.serves_nothing().then(|| NO_SITES.to_owned()));
     outcome.warnings.extend(warnings);
     add_environment(config, file, keys, of_engines, &mut outcome);
@@ -206,7 +211,8 @@ pub(crate) fn check_syntax(config: &Config) -> Outcome {
 /// Checks that the running proxy could apply all of the configuration. Contacts nobody.
 pub(crate) fn check_reload(config: &Config, keys: &EngineKeys) -> Outcome {
     let mut report = Section::new(CONFIGURATION);
-    report.entries.extend(start::load_errors(config, keys).iter().map(cant_start));
+    let StartErrors { fatal, files } = start::load_errors(config, keys);
+    report.entries.extend(fatal.iter().map(cant_start).chain(files.iter().map(unusable_file)));
     report.entries.extend(config.serves_nothing().then_some(NO_SITES).map(cant_start));
     report.entries.extend(control::conflict(config).map(cant_start));
     start::addresses(config, start::Occasion::Reload, &mut report);
@@ -217,6 +223,10 @@ pub(crate) fn check_reload(config: &Config, keys: &EngineKeys) -> Outcome {
 
 fn cant_start(error: impl std::fmt::Display) -> Entry {
     Entry::error(Rule::CantStart, CONFIGURATION, error)
+}
+
+fn unusable_file(error: impl std::fmt::Display) -> Entry {
+    Entry::error(Kind::UnusableFile, CONFIGURATION, error)
 }
 
 fn site_section(site: &SiteSettings) -> Section {

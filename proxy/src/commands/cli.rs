@@ -82,9 +82,10 @@ enum Command {
     Certificates(certificates::Options),
     /// Show the site, the routes, the checks and the destination of a request.
     ///
-    /// Reads the configuration and the files that it names, and opens no connection. Assumes that
-    /// the request passes rate limits and forward-auth. Exits with 64 if the configuration is
-    /// invalid, and with 0 whatever the answer is.
+    /// Reads the configuration and the files that it names, and sends no request. While the running
+    /// proxy holds back a setting or a file, it gives the answer. Assumes that the request passes
+    /// rate limits and forward-auth. Exits with 64 if the configuration is invalid, and with 0
+    /// whatever the answer is.
     #[command(after_help = "Example:
   hsm-proxy explain https://www.example.org/admin/users --client 192.0.2.7")]
     Explain(explain::Options),
@@ -265,7 +266,7 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
         Command::Certificates(options) => {
             certificates::run(&options).unwrap_or_else(|error| fail(&*error, EX_USAGE))
         }
-        Command::Explain(options) => explain::run(options)
+        Command::Explain(options) => explain::run(&options)
             .map_or_else(|error| fail(&*error, EX_USAGE), |()| ExitCode::SUCCESS),
         Command::Drill(options) => run_drill(&options),
         Command::Accept(options) => {
@@ -337,7 +338,7 @@ fn log_filter(requested: &str) -> String {
 
 fn run(file: &Path, control_id: Option<String>) -> ExitCode {
     crate::process::lock_down();
-    let watched = WatchedConfig::new(file.to_owned());
+    let watched = WatchedConfig::new(file.to_owned()).with_explain(explain::answer);
     let (config, keys) = match with_keys(Config::load(file).map_err(TargetError::Config)) {
         Ok(loaded) => loaded,
         Err(code) => return code,

@@ -2,25 +2,29 @@
 
 mod report;
 
+use std::collections::HashSet;
 use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use http::header::{HOST, HeaderName, HeaderValue};
 use http::{Method, Request, Uri};
+use serde::{Deserialize, Serialize};
 
-use super::admin_client::{self, StatusFinding};
-use super::target::Selection;
+use super::admin_client;
+use super::service::Service;
 use crate::access::PasswordFiles;
 use crate::certs::selection::Certificates;
-use crate::config::{Config, ConfigError, HostHeader, ListenerKind, Places};
+use crate::config::{Config, ConfigError, HostHeader, ListenerKind, Places, SiteSettings};
 use crate::file_loader::FileLoader;
 use crate::files::{ExposedFiles, FileCache};
 use crate::finding::Kind;
+use crate::generation::Generation;
 use crate::http::headers::{ForgeryFilter, LoadBalancers};
 use crate::http::variables::RequestInfo;
 use crate::peers::client_identity::ClientIdentity;
 use crate::peers::connection::ClientConnection;
+use crate::process::reload::query_proxy;
 use crate::sites::build::SiteBuilder;
 use crate::sites::passthrough::Passthroughs;
 use crate::sites::{Site, Sites, Upstream};
@@ -31,8 +35,11 @@ use report::Report;
 /// The client without `--client`: an address for documentation (RFC 5737).
 const DEFAULT_CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
-const AFTER_RESTART: &str = "the rest applies after a restart; until then, a running proxy uses \
-                             the last working value of a setting whose file is unusable";
+const SERVED_NOW: &str = "the running proxy gives this answer, from the last working values; it \
+                          loses them at a restart";
+
+const UNKNOWN_ANSWER: &str = "unknown: the lines above apply after a restart. To ask the running \
+                              proxy, give its --config path, and its user with --as";
 
 /// Options of `hsm-proxy explain`.
 #[derive(Debug, clap::Args)]
@@ -54,7 +61,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<SocketAddr>,
     #[command(flatten)]
-    selection: Selection,
+    service: Service,
 }
 
 /// Explains requests for the sites of one configuration.
@@ -64,8 +71,25 @@ pub struct Explainer {
     sites: Sites,
     /// The problems with files that the sites need, each with the name of its site.
     problems: Vec<(String, Arc<str>)>,
-    /// The files and settings that the running proxy holds back, each with its owner.
-    held: Vec<StatusFinding>,
+    /// The files and settings that the running proxy holds back, each after its owner.
+    held: Vec<(String, String)>,
+    origin: Origin,
+}
+
+/// The source of an [`Explainer`]'s configuration and files.
+enum Origin {
+    Files,
+    RunningProxy,
+}
+
+/// A request to explain, as it is sent to the running proxy.
+#[derive(Serialize, Deserialize)]
+struct Query {
+    method: String,
+    url: String,
+    headers: Vec<(String, Vec<u8>)>,
+    client: IpAddr,
+    listen: Option<SocketAddr>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -81,27 +105,63 @@ enum UsageError {
 }
 
 /// Prints the explanation. An error is a usage error.
-pub(crate) fn run(options: Options) -> Result<(), Box<dyn std::error::Error>> {
-    let mut explainer =
-        Explainer::new(options.selection.offline_target()?.in_its_directory()?.read()?);
-    explainer.held = admin_client::findings(&explainer.config, Kind::StaleFile);
+pub(crate) fn run(options: &Options) -> Result<(), Box<dyn std::error::Error>> {
+    let mut target = options.service.enter_offline()?;
+    let mut explainer = Explainer::new(target.read()?, &FileLoader::default());
     if let Some(address) = options.listen
         && !explainer.listeners(&options.url).any(|other| other == address)
     {
         return Err(UsageError::Listener(address).into());
     }
-    let mut request = Request::builder().method(options.method).uri(options.url).body(())?;
-    for (name, value) in options.headers {
-        request.headers_mut().append(name, value);
-    }
     let client = options.client.unwrap_or(DEFAULT_CLIENT);
-    let mut text = explainer.explain_on(options.listen, request, client)?;
+    let headers = options.headers.iter().map(|(name, it)| (name.to_string(), it.as_bytes().into()));
+    let query = Query {
+        method: options.method.to_string(),
+        url: options.url.to_string(),
+        headers: headers.collect(),
+        client,
+        listen: options.listen,
+    };
+    let mut text = String::new();
     if options.client.is_none() {
-        text = report::line("client", format_args!("{client} (change it with --client)")) + &text;
+        text = report::line("client", format_args!("{client} (change it with --client)"));
+    }
+    if let Some(served) = query_proxy(&target.reload_name(), &serde_json::to_string(&query)?) {
+        text += &served;
+    } else {
+        let findings = admin_client::findings(&explainer.config, Kind::StaleFile);
+        explainer.held = findings.into_iter().map(|it| (it.subject, it.cause)).collect();
+        text += &explainer.explain_on(query.listen, query.request()?, client)?;
     }
     // There is nowhere to report a failed write.
     let _ = write!(std::io::stdout(), "{text}");
     Ok(())
+}
+
+/// Answers a [`Query`] in the running proxy. Returns `None` if that holds nothing back, so that the
+/// command explains the file, which may be newer. Blocks.
+pub(super) fn answer(query: &str, config: Config, generation: &Generation) -> Option<String> {
+    let health = generation.health();
+    let stale = health.problems.iter().filter(|it| it.problem.kind() == Kind::StaleFile);
+    let held: Vec<_> = stale.map(|it| (it.site.to_string(), it.problem.to_string())).collect();
+    if held.is_empty() {
+        return None;
+    }
+    let query: Query = serde_json::from_str(query).ok()?;
+    let files = FileLoader::new(Some(&generation.files));
+    let explainer = Explainer::new((config, Places::default()), &files);
+    let explainer = Explainer { held, origin: Origin::RunningProxy, ..explainer };
+    explainer.explain_on(query.listen, query.request().ok()?, query.client).ok()
+}
+
+impl Query {
+    fn request(&self) -> Result<Request<()>, http::Error> {
+        let mut request = Request::builder().method(&*self.method).uri(&self.url);
+        for (name, value) in &self.headers {
+            request = request.header(name, &value[..]);
+        }
+        request.body(())
+    }
 }
 
 impl Explainer {
@@ -111,14 +171,13 @@ impl Explainer {
     ///
     /// Those of [`Config::parse`].
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
-        Config::parse_with_places(text).map(Self::new)
+        Config::parse_with_places(text).map(|parsed| Self::new(parsed, &FileLoader::default()))
     }
 
     /// Builds the sites without certificates and servers.
-    fn new((config, places): (Config, Places)) -> Self {
+    fn new((config, places): (Config, Places), files: &FileLoader<'_>) -> Self {
         let password_files = PasswordFiles::default();
         let passwords = &password_files.loader();
-        let files = &FileLoader::default();
         let exposed = &ExposedFiles::new(&config);
         let upstreams = &ServerGroups::default();
         let zones = &Zones::default();
@@ -150,7 +209,7 @@ impl Explainer {
         sites.set_passthroughs(Passthroughs::new(&config.passthroughs));
         sites.assign_listeners(&config, None);
         sites.load_balancers = LoadBalancers::from_settings(&config.proxy);
-        Self { config, places, sites, problems, held: Vec::new() }
+        Self { config, places, sites, problems, held: Vec::new(), origin: Origin::Files }
     }
 
     /// Returns the output of `hsm-proxy explain` for a request with an absolute URI. Blocks.
@@ -211,23 +270,7 @@ impl Explainer {
             "" => report.add("site", site.name()),
             place => report.add("site", format_args!("{} ({place})", site.name())),
         }
-        let own = self.problems.iter().filter(|(name, _)| name == site.name());
-        let shared = self.config.forwarded_files.iter().filter_map(|it| it.problem.as_deref());
-        let mut has_problem = false;
-        for problem in own.map(|it| &*it.1).chain(shared) {
-            report.add("warning", problem);
-            has_problem = true;
-        }
-        for finding in &self.held {
-            // A shared table or an upstream may affect any site.
-            if finding.subject == site.name() || self.sites.named(&finding.subject).is_none() {
-                report.add("held", &finding.cause);
-                has_problem = true;
-            }
-        }
-        if has_problem {
-            report.add("note", AFTER_RESTART);
-        }
+        self.add_problems(&mut report, site);
         let is_plain = !has_tls && site.plain.applies_to(&connection);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         let cache = FileCache::default();
@@ -235,6 +278,30 @@ impl Explainer {
             let resolution = site.resolve(&mut head, is_plain, &cache).await;
             report.finish(resolution, is_plain, head, &self.config).await
         }))
+    }
+
+    /// Adds the unusable files and the held settings that may affect `site`.
+    fn add_problems(&self, report: &mut Report<'_>, site: &Site) {
+        // A shared table or an upstream may affect any site.
+        let names: HashSet<_> = self.config.sites.iter().map(SiteSettings::name).collect();
+        let affects = |owner: &str| owner == site.name() || !names.contains(owner);
+        let held: Vec<_> = self.held.iter().filter(|it| affects(&it.0)).map(|it| &it.1).collect();
+        let own = self.problems.iter().filter(|(name, _)| name == site.name());
+        let shared = self.config.forwarded_files.iter().filter_map(|it| it.problem.as_deref());
+        for problem in own.map(|it| &*it.1).chain(shared) {
+            if !held.iter().any(|cause| cause.contains(problem)) {
+                report.add("warning", problem);
+            }
+        }
+        for cause in &held {
+            report.add("held", cause);
+        }
+        if !held.is_empty() {
+            match self.origin {
+                Origin::RunningProxy => report.add("note", SERVED_NOW),
+                Origin::Files => report.set_answer(UNKNOWN_ANSWER),
+            }
+        }
     }
 
     /// Returns the listeners for the scheme of a URL.

@@ -69,6 +69,15 @@ pub(crate) enum Required {
     Nothing,
 }
 
+/// The errors that a start would have.
+#[derive(Default)]
+pub(crate) struct StartErrors {
+    /// Those with which the proxy exits.
+    pub(crate) fatal: Vec<StartError>,
+    /// Those that affect only the settings that name an unusable file.
+    pub(crate) files: Vec<StartError>,
+}
+
 impl SharedResources {
     /// Creates the resources for a new process.
     ///
@@ -119,18 +128,9 @@ impl SharedResources {
         let exposed = files::ExposedFiles::new(config);
         let (sites, staples) =
             self.sites(&mut loader, config, &upstreams, &passwords, &exposed, &mut errors)?;
-        let refusing = loader.sites.values().filter(|site| site.lacks_file()).count();
         let is_enough = match required {
             Required::AllFiles => false,
-            // A bad certificate must not hold back the controller's other changes.
-            Required::OneSite if config.document().is_some() => true,
-            Required::OneSite => {
-                // What was a warning while the proxy ran must not keep it from starting again.
-                let mut hosts = config.sites.iter().flat_map(host_entries);
-                refusing < config.sites.len() + config.passthroughs.len()
-                    || (previous.is_none()
-                        && hosts.any(|it| loader.history.last_served(&it).is_some()))
-            }
+            Required::OneSite => has_one_site(&loader, config),
             Required::Nothing => true,
         };
         if !is_enough && let Some(error) = errors.pop() {
@@ -237,7 +237,8 @@ impl SharedResources {
 
     /// Returns all errors that would make [`Self::generation`], or one of its sites, fail. Starts
     /// nothing.
-    pub(crate) fn start_errors(&self, config: &Config) -> Vec<StartError> {
+    pub(crate) fn start_errors(&self, config: &Config) -> StartErrors {
+        let mut fatal = Vec::new();
         let mut errors = Vec::new();
         let files = FileLoader::default();
         let mut loader = CertificateLoader::new(self, None, &files, config);
@@ -257,11 +258,16 @@ impl SharedResources {
                 &mut errors,
             ) {
                 Ok((site, _)) => sites.add(site),
-                Err(error) => errors.push(error),
+                Err(error) => fatal.push(error),
             }
         }
-        errors.extend(Tls::new(&Arc::new(sites), &self.tickets).map_err(StartError::Tls).err());
-        errors
+        fatal.extend(Tls::new(&Arc::new(sites), &self.tickets).map_err(StartError::Tls).err());
+        // Only now, because a stored copy would have hidden the error of a certificate's file.
+        loader.history = History::read_only(&config.acme.state_dir);
+        if !has_one_site(&loader, config) {
+            fatal.append(&mut errors);
+        }
+        StartErrors { fatal, files: errors }
     }
 
     /// Returns the certificates from files with which the sites and upstreams would start, by name.
@@ -380,6 +386,21 @@ impl SharedResources {
             self.handlers.iter().find(|(host, _)| settings.stream.is_none() && serves(host));
         found.map(|(_, handler)| handler)
     }
+}
+
+/// Whether the sites that `loader` has loaded satisfy [`Required::OneSite`].
+fn has_one_site(loader: &CertificateLoader<'_>, config: &Config) -> bool {
+    // A bad certificate must not hold back the controller's other changes.
+    if config.document().is_some() {
+        return true;
+    }
+    let refusing = loader.sites.values().filter(|site| site.lacks_file()).count();
+    if refusing < config.sites.len() + config.passthroughs.len() {
+        return true;
+    }
+    // What was a warning while the proxy ran must not keep it from starting again.
+    let mut hosts = config.sites.iter().flat_map(host_entries);
+    loader.previous.is_none() && hosts.any(|it| loader.history.last_served(&it).is_some())
 }
 
 /// Reports each `accept-forwarded-file` that could not be read with the configuration.

@@ -21,8 +21,8 @@ use http::request::Parts;
 use http::{Response, StatusCode, Version};
 
 use crate::config::{
-    AddedField, ErrorStatus, HostHeader, LogTarget, RouteOrder, SiteSettings, Template, Timeouts,
-    UpgradeProtocol,
+    AddedField, ErrorStatus, HostHeader, LogTarget, MAX_ERROR_PAGE_SIZE, RouteOrder, SiteSettings,
+    Template, Timeouts, UpgradeProtocol,
 };
 use crate::file_io;
 use crate::file_loader::FileLoader;
@@ -35,9 +35,6 @@ use cookies::CookieRules;
 pub(crate) use cors::CorsRules;
 pub(crate) use header_rules::ExpandedValues;
 use header_rules::{HeaderRules, Templates};
-
-/// The largest error page in bytes. All error pages are held in memory.
-const MAX_PAGE_SIZE: usize = 256 * 1024;
 
 /// The HTTP rules of a site or route.
 #[derive(Default)]
@@ -342,14 +339,15 @@ fn read_pages(directory: &Path) -> Result<HashMap<u16, Bytes>, ErrorPageError> {
     for entry in std::fs::read_dir(directory).map_err(unreadable)? {
         let path = entry.map_err(unreadable)?.path();
         let Some(status) = status_of(&path) else { continue };
-        let page =
-            keycore_files::read(&path, MAX_PAGE_SIZE).map_err(|error| match error.kind() {
-                io::ErrorKind::FileTooLarge => failed(
-                    &path,
-                    format!("an error page may be at most {} KiB", MAX_PAGE_SIZE / 1024),
-                ),
-                _ => failed(&path, error.to_string()),
-            })?;
+        let page = keycore_files::read(&path, MAX_ERROR_PAGE_SIZE).map_err(|error| match error
+            .kind()
+        {
+            io::ErrorKind::FileTooLarge => failed(
+                &path,
+                format!("an error page may be at most {} KiB", MAX_ERROR_PAGE_SIZE / 1024),
+            ),
+            _ => failed(&path, error.to_string()),
+        })?;
         pages.insert(status.as_u16(), page.into());
     }
     if pages.is_empty() {

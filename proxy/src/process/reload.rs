@@ -1,6 +1,7 @@
 //! Configuration reloads. The next handshake or request uses the new configuration.
 
 mod files;
+mod query;
 mod request;
 mod sources;
 mod trigger;
@@ -20,6 +21,7 @@ use crate::quic::Port;
 use crate::upstream::EndpointMap;
 use crate::worker::{CloseSignal, WorkerCommand, listener};
 
+pub(crate) use query::query_proxy;
 pub(crate) use request::request_reload;
 pub(crate) use trigger::{Backoff, WatchedConfig, watch_config};
 
@@ -206,6 +208,12 @@ impl Reloader {
     fn files_in_use(&self) -> Vec<PathBuf> {
         let state = self.inner.state();
         trigger::paths(state.effective.as_ref().unwrap_or(&state.current))
+    }
+
+    /// Returns the configuration that is served, and the generation that was built from it.
+    fn served(&self) -> (Config, Arc<Generation>) {
+        let state = self.inner.state();
+        (state.effective.as_ref().unwrap_or(&state.current).clone(), self.generation())
     }
 
     fn holds_back_settings(&self) -> bool {

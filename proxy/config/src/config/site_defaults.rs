@@ -7,7 +7,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 
 use super::http_settings::prelude::*;
-use super::{AddressFilter, Destination, SiteSettings, headers};
+use super::{Destination, SiteSettings, headers};
 
 http_settings! {
     override_struct,
@@ -79,12 +79,12 @@ impl Defaults {
         keys.into_iter().filter(|&(_, is_set)| is_set).map(|(key, _)| key).collect()
     }
 
-    /// Returns the address rules of a site that has none of its own.
-    pub(super) fn addresses(&self) -> Option<AddressFilter> {
+    /// Returns the settings of a site that has none of its own.
+    pub(super) fn settings(&self) -> SiteSettings {
         let mut site =
             SiteSettings::new(Vec::new(), Vec::new(), Destination::Files(PathBuf::new()));
         self.override_keys(&mut site, |_| false);
-        AddressFilter::new(&site)
+        site
     }
 
     /// Applies the defaults to the keys that a site does not set. `text` is the source of `sites`.

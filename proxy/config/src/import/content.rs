@@ -1,6 +1,7 @@
 //! The phases of a request in its location: the script, access control, and an upstream or files.
 
-use std::collections::HashSet;
+use std::cell::RefCell;
+use std::collections::{HashMap, HashSet};
 use std::path::Path;
 
 use super::access::{self, Addresses};
@@ -23,8 +24,6 @@ use super::{cookies, headers, rate_limits, settings};
 /// The most internal redirects that are followed for one request.
 const MAX_REDIRECTS: usize = 4;
 
-const ERROR_PAGES_HINT: &str = "see `error-pages`, a directory with pages like 502.html";
-
 /// Groups of keys that restrict requests.
 const RESTRICTIONS: [&[&str]; 4] = [
     &["allow", "deny"],
@@ -46,13 +45,15 @@ pub(super) struct Handlers<'a, 'b> {
     /// The highest `client_max_body_size` of any location, in bytes.
     max_body_limit: u64,
     upstreams: &'b Upstreams<'a>,
+    /// The statuses that have an error page in each directory that was examined.
+    pub(super) page_directories: RefCell<HashMap<String, Vec<u16>>>,
     pub(super) notes: &'b Notes,
 }
 
 /// An `error_page` directive.
 pub(super) struct ErrorPage<'a> {
     pub(super) directive: &'a Directive,
-    statuses: Vec<&'a str>,
+    pub(super) statuses: Vec<&'a str>,
     /// The text after `=`, if the status is replaced.
     pub(super) new_status: Option<&'a str>,
     pub(super) target: &'a str,
@@ -92,6 +93,7 @@ impl<'a, 'b> Handlers<'a, 'b> {
             globals,
             max_body_limit,
             upstreams,
+            page_directories: RefCell::default(),
             notes,
         }
     }
@@ -130,7 +132,7 @@ impl<'a, 'b> Handlers<'a, 'b> {
                 let source = scope.get("client_max_body_size").unwrap_or(action.source);
                 self.notes.needed(source, "only the body limit of the next location applies");
             }
-            ErrorPage::find(scope, 413).inspect(|page| page.report(self.notes));
+            ErrorPage::find(scope, 413).inspect(|page| self.report_page(page, scope));
             Ok(action)
         });
         result.unwrap_or_else(|reason| Action::refusal(directive, reason, self.notes))
@@ -196,7 +198,7 @@ impl<'a, 'b> Handlers<'a, 'b> {
             if page.new_status == Some("") && state.scope.context() != Context::Server {
                 return self.redirect_to(page.directive, page.target, state);
             }
-            page.report(self.notes);
+            self.report_page(&page, scope);
         }
         Ok(self.fixed(source, status, scope, &state.variables))
     }
@@ -210,6 +212,7 @@ impl<'a, 'b> Handlers<'a, 'b> {
     ) -> Action<'a> {
         let mut action = Action::new(source, format!("respond:{status}"));
         headers::add_to_fixed_response(&mut action, status, scope, variables, self.notes);
+        action.keys.extend(self.error_page_keys(scope));
         action
     }
 
@@ -344,11 +347,13 @@ impl<'a, 'b> Handlers<'a, 'b> {
             (None, _) => {
                 keys.extend(headers::for_files(scope, variables, self.notes));
                 keys.extend(settings::compression(scope));
+                keys.extend(self.error_page_keys(scope));
                 self.report_refusal_pages(scope, &keys, &state);
                 return self.files(location, try_files.as_ref(), keys, &state);
             }
         };
         keys.extend(settings::compression(scope));
+        keys.extend(self.error_page_keys(scope));
         let removed = [action.keys.list("remove-headers"), keys.list("remove-headers")].concat();
         action.keys.extend(keys);
         action.keys.set_list("remove-headers", removed);
@@ -438,10 +443,12 @@ impl<'a, 'b> Handlers<'a, 'b> {
             let has_client_errors = page.statuses.iter().any(|status| *status < "500");
             if is_login || (intercepts && has_client_errors && page.is_functional()) {
                 self.notes.needed(page.directive, "the error is passed on to the client");
-            } else if intercepts {
-                self.notes.ignored(page.directive, "see `error-pages` and `intercept-errors`");
+            } else if page.is_functional() {
+                let reason = "the proxy's own errors keep their status; for a page, save it under \
+                              a name like 502.html in a directory, and set `error-pages` to that";
+                self.notes.ignored(page.directive, reason);
             } else {
-                self.notes.ignored(page.directive, ERROR_PAGES_HINT);
+                self.report_page(&page, scope);
             }
         }
     }
@@ -456,7 +463,7 @@ impl<'a, 'b> Handlers<'a, 'b> {
                 && keys.get("basic-auth").is_none()
                 && self.login_page(&page, state).is_some();
             if !is_translated && (is_restricted || matches!(status, 403 | 405)) {
-                page.report(self.notes);
+                self.report_page(&page, scope);
             }
         }
     }
@@ -559,14 +566,6 @@ impl<'a> ErrorPage<'a> {
         self.new_status.is_some_and(|status| status < "400")
             || script::is_url(self.target)
             || self.target.ends_with("/index.html")
-    }
-
-    /// Reports that it is left out.
-    pub(super) fn report(&self, notes: &Notes) {
-        match self.is_functional() {
-            true => notes.needed(self.directive, "the error is passed on to the client"),
-            false => notes.ignored(self.directive, ERROR_PAGES_HINT),
-        }
     }
 }
 

@@ -338,7 +338,7 @@ impl<'a> Handlers<'a, '_> {
         }
         let page = ErrorPage::find(&state.scope, 404).filter(|_| state.redirects == 0)?;
         if !page.is_functional() || script::is_url(page.target) {
-            page.report(self.notes);
+            self.report_page(&page, &state.scope);
             return None;
         }
         if page.new_status.is_none() {

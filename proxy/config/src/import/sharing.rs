@@ -79,6 +79,7 @@ const SETTINGS: &[(&[&str], Uses, Reset)] = &[
     (&["media-types"], FILES, Reset::Merged),
     (&["body-bytes"], BODY, Reset::Impossible),
     (&["error-pages"], SERVED, Reset::Impossible),
+    (&["intercept-errors"], UPSTREAM, Reset::List(&[])),
     (&["compress"], CONTENT, Reset::List(&[])),
     (&["compress-min-size"], COMPRESSED, Reset::Text("1KiB")),
     (&["upstream-response"], UPSTREAM, Reset::Stall),

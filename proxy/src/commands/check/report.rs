@@ -12,7 +12,8 @@ pub struct Report {
     /// One report per certificate of each `[[site]]`, followed by one per `client-cert` of an
     /// `[[upstream]]`, one per device of the engines, one for `[traces]` if its files are unusable,
     /// one for `[control]`, one for a refused login, one for any other errors that would keep the
-    /// proxy or a site from starting, and one for CAA records that exclude the ACME account.
+    /// proxy from starting, one for other unusable files, and one for CAA records that exclude the
+    /// ACME account.
     pub sites: Vec<SiteReport>,
     /// Warnings that belong to no site, such as unreachable upstreams and world-writable files.
     pub warnings: Vec<String>,

@@ -20,7 +20,7 @@ use crate::config::Config;
 use crate::file_io;
 use crate::file_loader::FileLoader;
 use crate::finding::Kind;
-use crate::generation::{SharedResources, StartError};
+use crate::generation::{SharedResources, StartError, StartErrors};
 use crate::observe::access_log;
 use crate::quic::{Port, SOCKET_BUFFER_SIZE};
 use crate::signing::engine_keys::EngineKeys;
@@ -36,10 +36,10 @@ pub(super) enum Occasion {
 }
 
 /// Loads the configuration's files as the proxy would, and returns the errors.
-pub(super) fn load_errors(config: &Config, keys: &EngineKeys) -> Vec<StartError> {
+pub(super) fn load_errors(config: &Config, keys: &EngineKeys) -> StartErrors {
     match SharedResources::new(Arc::new(keys.share())) {
         Ok(resources) => resources.start_errors(config),
-        Err(error) => vec![error],
+        Err(error) => StartErrors { fatal: vec![error], ..StartErrors::default() },
     }
 }
 

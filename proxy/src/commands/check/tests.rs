@@ -279,6 +279,26 @@ fn start_up_errors_fail_the_check() {
 }
 
 #[test]
+fn an_unusable_file_fails_the_start_only_if_no_site_is_left() {
+    let generated = generate(&["a.example"]);
+    generated.chain(&[&generated.leaf, &generated.intermediate]);
+    let directory = generated.directory.path();
+    for (cert, heading) in [("chain.pem", "files"), ("missing.pem", "start")] {
+        let config = format!(
+            "[proxy]\nlisten = ['127.0.0.1:0']\n[acme]\nstate-dir = '/nonexistent/state'\n\
+             [[site]]\nhost = 'a.example'\ncert = {:?}\nto = 'respond:200'\n\
+             basic-auth = '/nonexistent/users'",
+            directory.join(cert)
+        );
+        let config = Config::parse(&config).unwrap();
+        let report =
+            check(&config, Path::new("/nonexistent.toml"), &no_engine(), OffsetDateTime::now_utc());
+        let failed = report.sites.iter().filter(|it| it.errors.concat().contains("/users"));
+        assert_eq!(Vec::from_iter(failed.map(|it| &it.hosts)), [heading], "{report}");
+    }
+}
+
+#[test]
 fn an_unusable_root_and_buffer_directory_cause_warnings() {
     let text = "[limits]\nbuffer-dir = '/nonexistent/buffers'\n[[site]]\nhost = 'a.example'\n\
                 cert = '/c'\nto = 'files:/nonexistent/www'\nbuffer-requests = true";

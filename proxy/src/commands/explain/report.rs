@@ -47,6 +47,11 @@ impl<'a> Report<'a> {
         self.text += &line(label, text);
     }
 
+    /// Sets the answer, whatever the checks and the destination are.
+    pub(super) fn set_answer(&mut self, answer: &str) {
+        self.refusal = Some(answer.to_owned());
+    }
+
     /// Returns the whole text. The checks are in the order in which the proxy applies them.
     pub(super) async fn finish(
         mut self,
@@ -131,8 +136,10 @@ impl<'a> Report<'a> {
     }
 
     fn add_path(&mut self, path: &str, remark: &str, route: Option<&RouteEntry>) {
-        let place = self.rule(route).map(|rule| format!(" ({})", self.places.route(rule)));
-        let place = place.unwrap_or_default();
+        let place = match self.rule(route).map(|rule| self.places.route(rule)) {
+            None | Some("") => String::new(),
+            Some(place) => format!(" ({place})"),
+        };
         self.add("path", format_args!("{path}{remark}: {}{place}", owner(route)));
     }
 

@@ -5,12 +5,22 @@ use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use http::StatusCode;
+
 use super::probe::Purpose;
 use super::site::keeps_restrictions;
-use super::{Notes, Owner, RunningSites};
-use crate::config::{Config, Network, RouteRule, SiteSettings, TraceSettings, UpstreamSettings};
+use super::{Held, Notes, Owner, RunningSites};
+use crate::config::{
+    Config, Destination, Network, RouteRule, SiteSettings, TraceSettings, UpstreamSettings,
+};
 use crate::observe::traces::Exporter;
 use crate::{acme, file_io, spool};
+
+/// The destination of a kept site to which a default restriction can't be applied.
+const REFUSAL: Destination = Destination::Respond(StatusCode::SERVICE_UNAVAILABLE);
+
+const REFUSED_SITE: &str = "its requests get 503: the restrictions of [site-defaults] can't be \
+                            updated for a site that `include` no longer loads; correct `include`";
 
 pub(super) fn hold_back(notes: &mut Notes, config: &mut Config, running: &Config) {
     notes.begin(Owner::Table("[log]".into()));
@@ -160,8 +170,20 @@ pub(super) fn keep_included(
     }
     for (index, (site, routes)) in running_sites.sites.iter().enumerate() {
         if !continued.contains(&index) && !site.is_controlled {
-            config.sites.push((*site).clone());
-            rules.extend(routes.iter().cloned().map(Cow::into_owned));
+            let mut site = (*site).clone();
+            if add_default_restrictions(&mut site, config, running) {
+                rules.extend(routes.iter().cloned().map(Cow::into_owned));
+            } else {
+                site.to = REFUSAL;
+                site.body = None;
+                site.fallback = None;
+            }
+            // The site may also have been refused by an earlier reload.
+            if site.to == REFUSAL {
+                let owner = Owner::Site(site.name().into());
+                notes.held.insert(Held { owner, message: REFUSED_SITE.to_owned() });
+            }
+            config.sites.push(site);
         }
     }
     config.route_rules.append(&mut rules);
@@ -170,6 +192,39 @@ pub(super) fn keep_included(
     let dropped =
         running.passthroughs.iter().filter(|it| !it.host.iter().any(|it| hosts.contains(it)));
     config.passthroughs.extend(dropped.cloned());
+}
+
+/// Gives a site whose file is no longer read the restrictions that `[site-defaults]` has gained.
+/// Returns `false` if that can't be done: the site has another restriction of the same kind, and it
+/// is unknown whether that is its own or a previous default.
+fn add_default_restrictions(site: &mut SiteSettings, config: &Config, running: &Config) -> bool {
+    let Some(new) = config.default_settings.as_deref() else { return true };
+    let none = SiteSettings::new(Vec::new(), Vec::new(), REFUSAL);
+    let old = running.default_settings.as_deref().unwrap_or(&none);
+    if site.stream.is_some() || keeps_restrictions(old, new) {
+        return true;
+    }
+    if site.basic_auth.is_none() && new.basic_auth.is_some() {
+        site.basic_auth.clone_from(&new.basic_auth);
+        site.basic_auth_realm.clone_from(&new.basic_auth_realm);
+    }
+    if site.forward_auth.is_none() && new.forward_auth.is_some() {
+        site.forward_auth.clone_from(&new.forward_auth);
+        site.forward_auth_headers.clone_from(&new.forward_auth_headers);
+        site.forward_auth_redirect.clone_from(&new.forward_auth_redirect);
+    }
+    if site.restrictions().access.addresses.is_none() {
+        site.allow.clone_from(&new.allow);
+        site.deny.clone_from(&new.deny);
+        site.more_allow_files.clone_from(&new.more_allow_files);
+        site.more_deny_files.clone_from(&new.more_deny_files);
+    }
+    for header in &new.remove_request_headers {
+        if !site.remove_request_headers.contains(header) {
+            site.remove_request_headers.push(header.clone());
+        }
+    }
+    keeps_restrictions(site, new)
 }
 
 /// Returns the `old` routes that `site` no longer has, as routes of that site. Those that only lift

@@ -78,3 +78,52 @@ fn an_index_file_is_not_served_if_another_location_may_restrict_it() {
         imported.assert_settings("/", &format!("index = {expected}"), &[]);
     }
 }
+
+#[test]
+fn error_pages_are_translated_only_if_they_stay_as_public_as_they_were() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path().to_str().unwrap();
+    for name in ["404.html", "50x.html", "errors/404.html", "errors/502.html"] {
+        fs::create_dir_all(directory.path().join("errors")).unwrap();
+        fs::write(directory.path().join(name), name).unwrap();
+    }
+    let import = |directives: &str| Imported::server(&format!("root {root}; {directives}"));
+
+    let imported = import("error_page 404 /404.html; location / { try_files $uri $uri/ =404; }");
+    imported.assert_settings("/", &format!("error-pages = '{root}'"), &[]);
+    assert_eq!(imported.exit_code, 0, "{:?}", imported.notes);
+
+    let imported = import(
+        "error_page 404 /errors/404.html; error_page 502 503 /errors/502.html;
+         location / { proxy_pass http://a; proxy_intercept_errors on; }
+         location /errors/ { internal; }
+         location /b { proxy_pass http://b; }
+         location /c { proxy_pass http://c; error_page 500 504 /50x.html; }
+         location = /50x.html { internal; }",
+    );
+    let pages = format!("error-pages = '{root}/errors'");
+    imported.assert_settings("/", &format!("{pages}\nintercept-errors = [404, 502]"), &[]);
+    let other = imported.settings("/b");
+    assert!(other.get("intercept-errors").is_none_or(|it| it.as_array().unwrap().is_empty()));
+    imported.assert_settings("/c", "", &["error-pages"]);
+    imported.assert_outcomes(&[("/errors/404.html", "404")]);
+    imported.assert_note(&format!("copy {root}/errors/502.html as 503.html; "));
+    imported.assert_note("add [503] to `intercept-errors`");
+    imported.assert_note(&format!("copy {root}/50x.html as 500.html, 504.html; "));
+
+    for directives in [
+        // The directory has a page that nginx does not send.
+        "error_page 404 /errors/404.html;",
+        "error_page 404 /missing/404.html;",
+        "error_page 404 =410 /404.html;",
+        "error_page 404 /404.html; location = /404.html { allow 10.0.0.0/8; deny all; }",
+        "error_page 404 /404.html; auth_basic a; auth_basic_user_file /b;",
+        "error_page 404 /404.html; location = /404.html { proxy_pass http://a; }",
+        "error_page 404 /404.html; location = /404.html { alias /srv/other.html; }",
+        "error_page 404 /404.html; if ($http_x_key != a) { return 404; }",
+    ] {
+        let imported = import(directives);
+        assert!(!imported.text.contains("error-pages = "), "{}", imported.text);
+        imported.assert_note("as 404.html; put all error pages in one new directory");
+    }
+}

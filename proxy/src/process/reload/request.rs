@@ -24,7 +24,7 @@ const DONE: &str = "done\n";
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(80);
 
 /// Timeout for writing the answer, and the pause after `accept` has failed.
-const IO_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The socket on which the proxy receives requests.
 pub(super) struct Requests {
@@ -36,8 +36,7 @@ pub(super) struct Requests {
 
 impl Requests {
     pub(super) fn bind(config: &Path) -> Self {
-        let name = format!("\0{}{}", name_prefix(config), std::process::id());
-        let listener = UnixListener::bind(name).inspect_err(|error| {
+        let listener = listen(&name_prefix(config)).inspect_err(|error| {
             tracing::warn!(%error, "`hsm-proxy reload` can't reach this process: send SIGHUP");
         });
         Self { listener: listener.ok(), spare: None }
@@ -96,28 +95,39 @@ pub(crate) enum RequestError {
 /// Reloads this user's proxies that run with the file `config`, and waits for the result. Blocks.
 /// Passes each warning to `warn`.
 pub(crate) fn request_reload(config: &Path, warn: fn(&str)) -> Result<(), RequestError> {
-    let prefix = name_prefix(config);
-    // The unit's sandbox hides /proc/net, and on some kernels this table too.
-    let main = std::env::var("MAINPID").ok().map(|pid| format!("{prefix}{pid}"));
-    let table = match std::fs::read("/proc/self/net/unix") {
-        Err(_) if main.is_some() => Vec::new(),
-        table => table.map_err(RequestError::NoSocketTable)?,
-    };
-    let table = String::from_utf8_lossy(&table);
-    let names = table.lines().filter_map(|line| Some(line.split_once(" @")?.1));
-    let names: BTreeSet<_> =
-        names.filter(|name| name.starts_with(&prefix)).chain(main.as_deref()).collect();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut result = Err(RequestError::NoProxy(config.to_owned()));
-    for name in names {
-        let stream = runtime.block_on(UnixStream::connect(format!("\0{name}")));
-        let Some(stream) = stream.ok().filter(is_own_user) else { continue };
+    for name in socket_names(&name_prefix(config)).map_err(RequestError::NoSocketTable)? {
+        let Some(stream) = runtime.block_on(connect(&name)) else { continue };
         let answer = runtime.block_on(read_answer(stream, warn));
         if matches!(result, Ok(()) | Err(RequestError::NoProxy(_))) {
             result = answer;
         }
     }
     result
+}
+
+/// Binds this process's socket with this prefix.
+pub(super) fn listen(prefix: &str) -> io::Result<UnixListener> {
+    UnixListener::bind(format!("\0{prefix}{}", std::process::id()))
+}
+
+/// Returns the names of the sockets of all processes with this prefix.
+pub(super) fn socket_names(prefix: &str) -> io::Result<BTreeSet<String>> {
+    // The unit's sandbox hides /proc/net, and on some kernels this table too.
+    let main = std::env::var("MAINPID").ok().map(|pid| format!("{prefix}{pid}"));
+    let table = match std::fs::read("/proc/self/net/unix") {
+        Err(_) if main.is_some() => Vec::new(),
+        table => table?,
+    };
+    let table = String::from_utf8_lossy(&table);
+    let names = table.lines().filter_map(|line| Some(line.split_once(" @")?.1));
+    Ok(names.filter(|name| name.starts_with(prefix)).map(str::to_owned).chain(main).collect())
+}
+
+/// Connects to a socket, unless it belongs to another user.
+pub(super) async fn connect(name: &str) -> Option<UnixStream> {
+    UnixStream::connect(format!("\0{name}")).await.ok().filter(is_own_user)
 }
 
 async fn read_answer(mut stream: UnixStream, warn: fn(&str)) -> Result<(), RequestError> {
@@ -134,12 +144,12 @@ async fn read_answer(mut stream: UnixStream, warn: fn(&str)) -> Result<(), Reque
     }
 }
 
-fn is_own_user(stream: &UnixStream) -> bool {
+pub(super) fn is_own_user(stream: &UnixStream) -> bool {
     stream.peer_cred().is_ok_and(|peer| peer.uid() == rustix::process::geteuid().as_raw())
 }
 
 /// Returns the name of a proxy's socket without the PID.
-fn name_prefix(config: &Path) -> String {
+pub(super) fn name_prefix(config: &Path) -> String {
     // Links are not resolved: deployments replace a configuration by retargeting one.
     let mut path = PathBuf::new();
     for component in std::path::absolute(config).as_deref().unwrap_or(config).components() {

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::Reloader;
 use super::files::WatchedFiles;
+use super::query::{self, Answer};
 use super::request::Requests;
 use super::sources::Sources;
 use crate::certs::health::Problem;
@@ -34,7 +35,8 @@ pub(crate) fn watch_config(
 ) -> impl Future<Output = Infallible> {
     // Bound at once, so that a request can follow the notification of readiness.
     let requests = Requests::bind(&watched.name);
-    follow_triggers(reloader, watched, hangup, requests)
+    let queries = query::serve(reloader.clone(), &watched.name, watched.explain);
+    async move { tokio::join!(follow_triggers(reloader, watched, hangup, requests), queries).0 }
 }
 
 async fn follow_triggers(
@@ -164,6 +166,7 @@ pub(crate) struct WatchedConfig {
     /// The path by which `hsm-proxy reload` finds this proxy.
     name: PathBuf,
     loader: Option<Loader>,
+    explain: Option<Answer>,
     sources: Sources,
     /// The main file and the included ones.
     configuration: WatchedFiles,
@@ -183,6 +186,7 @@ impl WatchedConfig {
         Self {
             name: path,
             loader: None,
+            explain: None,
             sources,
             configuration,
             referenced: none(),
@@ -197,6 +201,11 @@ impl WatchedConfig {
         loader: impl FnMut() -> Result<Config, Box<dyn Error>> + Send + Sync + 'static,
     ) -> Self {
         Self { name, loader: Some(Box::new(loader)), ..self }
+    }
+
+    /// Answers the queries of `hsm-proxy explain` with this function.
+    pub(crate) fn with_explain(self, explain: Answer) -> Self {
+        Self { explain: Some(explain), ..self }
     }
 
     /// Whether SIGHUP reloads and SIGUSR2 upgrades. `hsm-proxy dev` must exit with its terminal,

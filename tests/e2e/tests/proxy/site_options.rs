@@ -194,6 +194,76 @@ fn a_reload_to_an_unusable_include_costs_no_protection() {
 }
 
 #[test]
+fn a_mistyped_include_keeps_the_routes_that_do_more_than_lift_a_restriction() {
+    let directory = tempfile::tempdir().unwrap();
+    let routes = "route = [\n\
+        { site = '*', path = '/closed', allow = [] },\n\
+        { site = '*', path = '/gone', to = 'respond:410', basic-auth = 'off' },\n\
+        { site = '*', path = '/other', to = 'respond:201' },\n\
+        { site = '*', path = '/moved', to = 'respond:202' },\n\
+        { site = '*', path = '/open', basic-auth = 'off' }]";
+    fs::write(directory.path().join("good"), routes).unwrap();
+    let site = "to = 'respond:200'\nbasic-auth = 'DIR/users'\n";
+    let proxy = PlainProxy::start(directory.path(), site);
+    let main = fs::read_to_string(&proxy.file).unwrap();
+    let status = |path, options: &[&str]| proxy.curl(path, options)[..3].to_owned();
+    let statuses = || {
+        let of_ann = ["/closed", "/other", "/moved"].map(|it| status(it, &["-u", "ann:secret"]));
+        [&of_ann[..], &["/gone", "/open"].map(|it| status(it, &[]))].concat()
+    };
+    fs::write(&proxy.file, format!("include = 'good'\n{main}")).unwrap();
+    proxy.command(&["reload"]).success();
+    assert_eq!(statuses(), ["403", "201", "202", "410", "200"]);
+
+    let moved = "[[route]]\nsite = '*'\npath = '/moved'\nto = 'respond:203'";
+    fs::write(&proxy.file, format!("include = '*.typo'\n{main}{moved}")).unwrap();
+    assert_eq!(proxy.command(&["reload"]).code, Some(1));
+    assert_eq!(statuses(), ["403", "201", "203", "410", "401"]);
+
+    let explain = |file: &std::path::Path| {
+        let mut command = std::process::Command::new(hsm_e2e::binary("hsm-proxy"));
+        hsm_e2e::run(command.args(["explain", "http://a/gone", "--config"]).arg(file)).success()
+    };
+    assert!(explain(&proxy.file).contains("\nanswer  410 "));
+    // By another path, the command reaches only the admin listener.
+    let copy = directory.path().join("copy");
+    fs::copy(&proxy.file, &copy).unwrap();
+    assert!(explain(&copy).contains("\nanswer  unknown: "));
+}
+
+#[test]
+fn a_default_restriction_applies_to_the_sites_of_a_mistyped_include() {
+    let directory = tempfile::tempdir().unwrap();
+    let site = "[[site]]\nhost = 'kept'\nplain = 'serve'\nto = 'respond:200'\n\
+                [[route]]\nsite = 'kept'\npath = '/route'\nto = 'respond:201'";
+    fs::write(directory.path().join("good"), site).unwrap();
+    let proxy = PlainProxy::start(directory.path(), "to = 'respond:204'\n");
+    let main = fs::read_to_string(&proxy.file).unwrap();
+    let password = format!("basic-auth = {:?}", directory.path().join("users"));
+    for (pattern, defaults, expected) in [
+        ("good", "", ["200", "201"]),
+        ("*.typo", "hsts = 'max-age=1'", ["200", "201"]),
+        ("*.typo", &password, ["401", "401"]),
+        ("*.typo", "deny = ['127.0.0.1']", ["403", "403"]),
+        ("good", "deny = ['192.0.2.1']", ["200", "201"]),
+        // The site's list may be its own, or the previous default.
+        ("*.typo", "deny = ['192.0.2.1', '127.0.0.1']", ["503", "503"]),
+        ("good", "deny = ['192.0.2.1', '127.0.0.1']", ["403", "403"]),
+    ] {
+        let text = format!("include = '{pattern}'\n{main}[site-defaults]\n{defaults}");
+        fs::write(&proxy.file, text).unwrap();
+        // The second reload starts from what the first has kept.
+        for _ in 0..2 {
+            let reload = proxy.command(&["reload"]);
+            assert_eq!(reload.code, Some(i32::from(pattern != "good")), "{reload:?}");
+            assert_eq!(reload.stderr.contains("get 503"), expected[0] == "503", "{reload:?}");
+            let status = |path| proxy.curl(path, &["-H", "Host: kept"])[..3].to_owned();
+            assert_eq!(["/", "/route"].map(status), expected, "{pattern} {defaults}");
+        }
+    }
+}
+
+#[test]
 fn files_of_load_balancers_are_followed_unless_they_are_unusable() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name);

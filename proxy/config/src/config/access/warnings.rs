@@ -85,7 +85,8 @@ pub(in crate::config) fn warnings(
         warnings.push(format!("{name}: {NO_LOGIN}"));
     }
     let own = inherited.addresses.as_ref();
-    warnings.extend(lifted((&name, own), ("[site-defaults]", config.default_addresses.as_ref())));
+    let of_defaults = config.default_settings.as_deref().and_then(AddressFilter::new);
+    warnings.extend(lifted((&name, own), ("[site-defaults]", of_defaults.as_ref())));
     for route in routes.iter().filter(|route| route.has_deny_list) {
         warnings.extend(lifted((&route.rule.name(), route.addresses.as_ref()), ("the site", own)));
     }

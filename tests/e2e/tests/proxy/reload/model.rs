@@ -255,7 +255,7 @@ impl Host {
         run(curl.arg(format!("https://{host}:{port}{path}"))).success()
     }
 
-    fn assert_served(&self, model: &Model, is_restarted: bool) {
+    fn assert_served(&self, model: &Model) {
         for (index, (host, path)) in SCOPES.into_iter().enumerate() {
             let scope = model.served[index].or(model.served[0]).unwrap();
             let status = model.status(scope);
@@ -270,13 +270,10 @@ impl Host {
             let login = "Authorization: Basic YW5uOnNlY3JldA==";
             let text =
                 self.operate(&["explain", &url, "--client", "127.0.0.1", "-H", login]).success();
-            let has_note = text.contains("after a restart");
-            assert_eq!(has_note, model.has_problem(host), "{text}");
+            let is_marked = text.contains("\nheld ") || text.contains("\nwarning ");
+            assert_eq!(is_marked, model.has_problem(host), "{text}");
             let answer = text.lines().last().unwrap().split_whitespace().nth(1).unwrap();
-            assert!(
-                answer.starts_with(&status.to_string()) || (has_note && !is_restarted),
-                "{text}"
-            );
+            assert!(answer.starts_with(&status.to_string()), "{status} {text}");
         }
     }
 
@@ -298,6 +295,8 @@ impl Host {
 
         let check = self.operate(&["check"]);
         assert_eq!(check.code, Some((is_damaged || is_refused).into()), "{check:?}");
+        // The proxy starts in every state of the model.
+        assert!(!check.stdout.contains("FAILED  start"), "{check:?}");
 
         let output = self.operate(&["certificates", "--json"]);
         let listing: Value = serde_json::from_str(&output.stdout).unwrap();
@@ -385,7 +384,7 @@ fn edits_apply_unless_their_file_is_unusable_and_all_reports_agree() {
             assert_eq!(output.code, Some(code), "{step} {model:?} {output:?}");
         }
         println!("step {step}, action {action}: {model:?}");
-        host.assert_served(&model, is_restart);
+        host.assert_served(&model);
         host.assert_reports(&model);
     }
 }

@@ -1,0 +1,85 @@
+//! Queries of `hsm-proxy explain`. Only the running proxy has the last working value of a setting
+//! whose file is unusable.
+//!
+//! An answer shows the configuration and checks passwords, so the admin listener, which has no
+//! authentication, can't give it. The socket is like that for [reloads](super::request), and each
+//! end accepts only its own user. Each end sends one text, and then closes its direction.
+
+use std::convert::Infallible;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+use tokio::time::{sleep, timeout};
+
+use super::Reloader;
+use super::request::{IO_TIMEOUT, connect, is_own_user, listen, name_prefix, socket_names};
+use crate::config::Config;
+use crate::generation::Generation;
+
+/// Timeout for a whole query, which may wait for a reload and then reads the sites' files.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Maximum length of a query in bytes, far above that of any request head.
+const MAX_QUERY_LEN: u64 = 1 << 20;
+
+/// Answers a query about a generation and the configuration that it was built from. Blocks.
+pub(crate) type Answer = fn(&str, Config, &Generation) -> Option<String>;
+
+/// Binds the socket at once, and answers one query at a time. Never returns.
+pub(super) fn serve(
+    reloader: Reloader,
+    config: &Path,
+    answer: Option<Answer>,
+) -> impl Future<Output = Infallible> + use<> {
+    let listener = listen(&query_prefix(config)).inspect_err(|error| {
+        tracing::warn!(%error, "`hsm-proxy explain` can't reach this process");
+    });
+    async move {
+        let (Ok(listener), Some(answer)) = (listener, answer) else {
+            return std::future::pending().await;
+        };
+        loop {
+            match listener.accept().await {
+                Ok((stream, _)) if is_own_user(&stream) => {
+                    let response = respond(stream, reloader.clone(), answer);
+                    let _client_is_gone = timeout(QUERY_TIMEOUT, response).await;
+                }
+                Ok(_) => {}
+                Err(_) => sleep(IO_TIMEOUT).await,
+            }
+        }
+    }
+}
+
+async fn respond(mut stream: UnixStream, reloader: Reloader, answer: Answer) -> io::Result<()> {
+    let mut query = String::new();
+    (&mut stream).take(MAX_QUERY_LEN).read_to_string(&mut query).await?;
+    let text = tokio::task::spawn_blocking(move || {
+        let (config, generation) = reloader.served();
+        answer(&query, config, &generation)
+    });
+    stream.write_all(text.await?.unwrap_or_default().as_bytes()).await
+}
+
+/// Returns the answer of this user's proxy that runs with the file `config`, if there is one and it
+/// gives any. Blocks.
+pub(crate) fn query_proxy(config: &Path, query: &str) -> Option<String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+    let ask = async |name: &str| {
+        let mut stream = connect(name).await?;
+        stream.write_all(query.as_bytes()).await.ok()?;
+        stream.shutdown().await.ok()?;
+        let mut answer = String::new();
+        timeout(QUERY_TIMEOUT, stream.read_to_string(&mut answer)).await.ok()?.ok()?;
+        Some(answer).filter(|it| !it.is_empty())
+    };
+    socket_names(&query_prefix(config)).ok()?.iter().find_map(|name| runtime.block_on(ask(name)))
+}
+
+/// It must not start like the name of the socket for reloads, where each connection is a request.
+fn query_prefix(config: &Path) -> String {
+    format!("explain/{}", name_prefix(config))
+}
