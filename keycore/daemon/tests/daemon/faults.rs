@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
-use keycore_audit::{AuditKey, Merged, Trust};
+use keycore_audit::{AuditKey, Merged, Trust, verify_past_failures};
 use keycore_wire::{
     ActivateCluster, AuditAnchors, ClusterInfo, EngineReport, InitializeCluster, Login, Random,
     Secret,
@@ -178,7 +178,15 @@ fn damage_in_a_running_engines_log_hides_no_later_record() {
         let read = sequences();
         assert!(read.len() > before, "at {offset}");
         assert_eq!(read.last().unwrap() - read.len() as u64, round, "at {offset}: {read:?}");
-        assert!(keycore_audit::verify(&audit, Trust::default()).is_err());
+        let mut verified = Vec::new();
+        let logs = verify_past_failures(&audit, Trust::default(), &(0..=0), &mut |record| {
+            if record.replica == 0 {
+                verified.push(record.sequence);
+            }
+        });
+        assert!(logs.unwrap()[0].failures.len() as u64 >= round, "at {offset}");
+        // The engine may have added records meanwhile.
+        assert!(verified.starts_with(&read), "at {offset}: {verified:?}");
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use keycore_audit::Outcome;
+use keycore_audit::{Outcome, Trust, Verification, VerifyError, verify_past_failures};
 use keycore_engine::ResealOutcome;
 use keycore_store::{Kind, SqliteStore, Store};
 use keycore_wire::{
@@ -45,6 +45,9 @@ impl Expected {
     /// Checks that exactly the acknowledged state is present. The step in progress must have been
     /// applied completely or not at all.
     pub(super) fn check(&self, directory: &Path) {
+        // An operator may verify the log before an engine has recovered it. A torn record then is
+        // a failure, and a log without acknowledged records may be missing.
+        _ = self.verify_audit(directory);
         check_store(directory);
         let replica = World::on_disk(directory, 0);
         let found = observed_state(&replica, self);
@@ -68,11 +71,18 @@ impl Expected {
         self.check_audit(directory);
     }
 
-    /// Checks that every acknowledged management record is in its replica's log, in order, and that
-    /// the log verifies.
+    /// Checks that the recovered logs verify.
     fn check_audit(&self, directory: &Path) {
         // On start-up, a replica removes a torn record from its log and saves it separately.
         drop(World::on_disk(directory, 1));
+        for log in self.verify_audit(directory).unwrap() {
+            assert!(log.failures.is_empty(), "{:?}", log.failures);
+        }
+    }
+
+    /// Verifies the logs as `hsm audit verify` does, and checks that it reads every acknowledged
+    /// management record from its replica's log, in order.
+    fn verify_audit(&self, directory: &Path) -> Result<Vec<Verification>, VerifyError> {
         let directory = directory.join("audit");
         let mut done = [Vec::new(), Vec::new()];
         let mut collect = |record: &keycore_audit::Record<'_>| {
@@ -84,8 +94,7 @@ impl Expected {
                 done[usize::from(record.replica)].push(name);
             }
         };
-        keycore_audit::read(&directory, None, 0, &mut collect).unwrap();
-        keycore_audit::verify(&directory, keycore_audit::Trust::default()).unwrap();
+        let logs = verify_past_failures(&directory, Trust::default(), &(0..=1), &mut collect);
         for replica in [0, 1] {
             let steps = self.steps[..self.acknowledged].iter().enumerate();
             let acknowledged: Vec<_> = steps
@@ -98,6 +107,7 @@ impl Expected {
                 "replica {replica} recorded {recorded:?}, acknowledged {acknowledged:?}"
             );
         }
+        logs
     }
 }
 
