@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::elf::LibraryRequirements;
-use super::package::Package;
+use super::package::{MAINTAINER, Package};
 use super::revision::Revision;
 use super::tree::Contents;
 use super::{Format, files};
@@ -70,7 +70,7 @@ fn control(contents: &Contents, package: &Package, kibibytes: u64) -> Result<Str
         ("Package", package.name),
         ("Version", &contents.revision.version),
         ("Architecture", contents.architecture.debian()),
-        ("Maintainer", &contents.revision.maintainer),
+        ("Maintainer", MAINTAINER),
         ("Installed-Size", &kibibytes.to_string()),
         ("Depends", &depends),
         ("Recommends", &package.recommends.join(", ")),
@@ -83,11 +83,11 @@ fn control(contents: &Contents, package: &Package, kibibytes: u64) -> Result<Str
 }
 
 fn write_changelog(revision: &Revision, name: &str, root: &Path) -> Result<(), Error> {
-    let Revision { version, commit, maintainer, .. } = revision;
+    let Revision { version, commit, .. } = revision;
     let date = revision.date("--rfc-email")?;
     let text = format!(
         "{name} ({version}) stable; urgency=medium\n\n  * Built from commit {commit}.\n    \
-         The changes are in CHANGELOG.md, in the package hsm-tools.\n\n -- {maintainer}  {date}\n"
+         The changes are in CHANGELOG.md, in the package hsm-tools.\n\n -- {MAINTAINER}  {date}\n"
     );
     let path = root.join(format!("usr/share/doc/{name}/changelog"));
     files::write(&path, text, 0o644)?;

@@ -5,6 +5,11 @@ use super::revision::Revision;
 use crate::cargo::{CONTROLLER, LIBRARY, artifact_name};
 use crate::error::Error;
 
+/// The maintainer of every package. The committer would not do: GitHub commits the merges that are
+/// made on its website.
+pub(super) const MAINTAINER: &str =
+    "hsm-proxy maintainers <maintainers@users.noreply.hsmproxy.example>";
+
 pub(super) struct Package {
     pub(super) name: &'static str,
     pub(super) summary: &'static str,

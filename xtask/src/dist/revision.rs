@@ -20,8 +20,6 @@ pub(super) struct Revision {
     pub(super) commit: String,
     /// The commit time in seconds since 1970, used as the mtime of every packaged file.
     pub(super) epoch: String,
-    /// The committer's name and address.
-    pub(super) maintainer: String,
 }
 
 impl Revision {
@@ -38,7 +36,6 @@ impl Revision {
             version: env!("CARGO_PKG_VERSION").replace('-', "~"),
             commit: last("%H")?,
             epoch: last("%ct")?,
-            maintainer: last("%cn <%ce>")?,
         })
     }
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Stdio;
 
-use super::package::Package;
+use super::package::{MAINTAINER, Package};
 use super::revision::Revision;
 use super::tree::Contents;
 use super::{Format, files};
@@ -54,7 +54,7 @@ fn spec(revision: &Revision, package: &Package, root: &Path) -> Result<String, E
     // The release is the commit time, because dnf does not replace a package by one with the same
     // version and release.
     let Revision { version, commit, epoch: release, .. } = revision;
-    let maintainer = escape(&revision.maintainer);
+    let maintainer = escape(MAINTAINER);
     let mut lines = vec![
         format!("Name: {name}\nVersion: {version}\nRelease: {release}\nSummary: {summary}"),
         format!("License: {}\nPackager: {maintainer}", env!("CARGO_PKG_LICENSE")),
