@@ -49,7 +49,15 @@ impl Crl {
             );
         }
         // webpki rejects delta and indirect lists, and unknown critical extensions.
-        let list = BorrowedCertRevocationList::from_der(der).map_err(|error| unusable(&error))?;
+        let list = BorrowedCertRevocationList::from_der(der).map_err(|error| match error {
+            webpki::Error::UnsupportedDeltaCrl => {
+                unusable(&"it is a delta CRL, which has only changes; use the CA's complete list")
+            }
+            webpki::Error::UnsupportedIndirectCrl => {
+                unusable(&"it is an indirect CRL; use a list that the certificates' CA has signed")
+            }
+            other => unusable(&other),
+        })?;
         let serials = list.into_iter().map(|entry| entry.map(|it| it.serial_number.to_vec()));
         let serials = serials.collect::<Result<_, _>>().map_err(|error| unusable(&error))?;
         let mut key_id = None;

@@ -126,6 +126,12 @@ fn revoked_certificate_and_version_1_crl_are_rejected() {
     old.drain(offset..offset + 3);
     let error = accepted(&file, Some(&pem("X509 CRL", &old)), &[]).unwrap_err();
     assert!(error.contains("version 1: set `crlnumber`"), "{error}");
+    // Make a delta CRL: change the OID of the CRL number (2.5.29.20) to the delta CRL indicator's.
+    let oid = der.windows(5).position(|bytes| bytes == [6, 3, 0x55, 29, 20]).unwrap();
+    let mut delta = der.to_vec();
+    delta[oid + 4] = 27;
+    let error = accepted(&file, Some(&pem("X509 CRL", &delta)), &[]).unwrap_err();
+    assert!(error.contains("use the CA's complete list"), "{error}");
 }
 
 #[test]
