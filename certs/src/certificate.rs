@@ -119,6 +119,11 @@ impl Certificate {
         })
     }
 
+    /// Returns whether this is the certificate of a CA.
+    pub fn is_ca(&self) -> bool {
+        parse(&self.der).is_ok_and(|certificate| require_ca(&certificate).is_ok())
+    }
+
     /// Verifies that `ca` is a CA and has issued this certificate. Validity periods and name
     /// constraints are not checked.
     ///

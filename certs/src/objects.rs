@@ -12,8 +12,9 @@ use keycore_wire::{
     ObjectFilter, ObjectInfo, ObjectPage, Refusal, RefusalCode, ReplaceObject,
 };
 
-/// Maximum number of attempts to write an object that is being modified concurrently.
-const MAX_ATTEMPTS: usize = 8;
+/// Maximum number of attempts to write an object that is being modified concurrently. An attempt
+/// fails only if another client's has succeeded, so this many concurrent writers all succeed.
+const MAX_ATTEMPTS: usize = 256;
 
 /// Blocking operations on the objects in the engines.
 pub trait ObjectStore {
@@ -131,8 +132,19 @@ pub trait ObjectStore {
 
     /// Stores an object in place of all those with its label.
     fn put(&self, content: &ObjectContent) -> Result<ObjectInfo, Error> {
+        self.update(&content.label, &|_| content.clone())
+    }
+
+    /// Like [`Self::put`], for content that depends on the objects that it replaces. `build` is
+    /// called again if another client has changed them meanwhile.
+    fn update(
+        &self,
+        label: &GivenLabel,
+        build: &dyn Fn(&[ObjectInfo]) -> ObjectContent,
+    ) -> Result<ObjectInfo, Error> {
         for _ in 0..MAX_ATTEMPTS {
-            if let Some(written) = self.replace_all(&self.all_labelled(&content.label)?, content)? {
+            let old = self.all_labelled(label)?;
+            if let Some(written) = self.replace_all(&old, &build(&old))? {
                 return Ok(written);
             }
         }

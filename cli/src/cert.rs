@@ -17,6 +17,8 @@ mod arguments;
 mod check;
 mod client;
 mod crl;
+mod guard;
+mod list_file;
 mod placeholder;
 mod profile;
 mod registry;
@@ -26,7 +28,9 @@ mod trust_anchor;
 
 pub(crate) use arguments::CertCommand;
 pub(crate) use check::require_never_exported;
-pub(crate) use registry::Registry;
+use guard::guard_key;
+pub(crate) use guard::guard_own_key;
+pub(crate) use registry::{Entry, RecordKind, Registry};
 use signing::{load_key, sign};
 
 /// The maximum length of a certificate chain or request, in bytes.
@@ -145,7 +149,7 @@ fn self_signed(
     let certificate = sign(engine, key, Some(days), &|key, now| {
         Ok(profile.self_signed(key, Validity::starting(now, days))?)
     })?;
-    write_certificate(out, &certificate)
+    write_certificate(engine, out, &certificate)
 }
 
 /// Renews the CA with this file and key.
@@ -173,7 +177,7 @@ fn renew_ca(
     let root = sign(engine, key, Some(days), &|key, now| {
         Ok(Issuer::new(old.pem().as_bytes(), key)?.renew_ca(&old, Validity::starting(now, days))?)
     })?;
-    write_certificate(out, &root)
+    write_certificate(engine, out, &root)
 }
 
 fn subject_key(
@@ -225,9 +229,8 @@ fn issue_with(
     })?;
     let (recorded, warnings) =
         revocation::record_issue(engine, (&ca, public.info()), &certificate)?;
-    let output = write_certificate(out, &certificate)?.with("recorded", recorded.into());
-    let output = note_omitted(output, request, &certificate)?;
-    Ok(warnings.iter().fold(output, |output, text| output.note(format!("hsm: warning: {text}"))))
+    let output = write_certificate(engine, out, &certificate)?.with("recorded", recorded.into());
+    Ok(note_omitted(output, request, &certificate)?.warnings(warnings))
 }
 
 /// Reports the parts of the request that the certificate lacks.
@@ -258,9 +261,15 @@ pub(crate) fn read<T>(
     })
 }
 
-fn write_certificate(out: &OutputFile, certificate: &Certificate) -> Result<Output, CliError> {
+/// Writes a new certificate. If it is a CA's, that CA's key is guarded first.
+fn write_certificate(
+    engine: &UserClient,
+    out: &OutputFile,
+    certificate: &Certificate,
+) -> Result<Output, CliError> {
+    let unguarded = if certificate.is_ca() { guard_key(engine, certificate) } else { None };
     let pem = certificate.chain_pem();
-    out.write("the certificate", &pem, json!({ "certificate": pem }))
+    Ok(out.write("the certificate", &pem, json!({ "certificate": pem }))?.warnings(unguarded))
 }
 
 fn valid_for(days: Days) -> Validity {

@@ -10,6 +10,7 @@ use zeroize::Zeroizing;
 
 use crate::error::CliError;
 
+mod link;
 mod output;
 mod reserved;
 mod write;

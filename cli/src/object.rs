@@ -13,7 +13,7 @@ use keycore_wire::{
 };
 use serde_json::{Value, json};
 
-use crate::cert;
+use crate::cert::{self, RecordKind};
 use crate::connection::{Connection, UserClient};
 use crate::error::CliError;
 use crate::file::{self, CryptoResult, OutputFile};
@@ -43,7 +43,7 @@ pub(crate) enum ObjectCommand {
         /// Don't ask for confirmation
         #[arg(long)]
         yes: bool,
-        /// Delete it even if it records revocations, which the CA then forgets
+        /// Delete it even if it records a CA's revocations or guards its key
         #[arg(long)]
         forget_revocations: bool,
     },
@@ -101,14 +101,8 @@ impl ObjectCommand {
                 let object = find(engine, object)?;
                 let class = object.content.class.name();
                 let label = &object.content.label;
-                if object.content.id.as_bytes().starts_with(b"revoked:") && !forget_revocations {
-                    return Err(CliError::NotPerformed {
-                        problem: "this object records a CA's revocations",
-                        advice: Some(
-                            "to undo one, use hsm cert unrevoke; if the record is no longer \
-                             needed, add --forget-revocations",
-                        ),
-                    });
+                if !forget_revocations {
+                    check_deletable(&object.content)?;
                 }
                 connection.confirm(
                     *yes,
@@ -221,6 +215,23 @@ fn find(engine: &UserClient, object: &ObjectArgument) -> Result<ObjectInfo, CliE
             advice: Some("see hsm object list"),
         }),
     }
+}
+
+/// Refuses an object that a CA needs for its next revocation list.
+fn check_deletable(object: &ObjectContent) -> Result<(), CliError> {
+    let (problem, advice) = match RecordKind::of(object) {
+        Some(RecordKind::Revoked) => (
+            "this object records a CA's revocations",
+            "to undo one, use hsm cert unrevoke; if the record is no longer needed, add \
+             --forget-revocations",
+        ),
+        Some(RecordKind::State) => (
+            "this object guards a CA's key, and records the number of its last revocation list",
+            "if the CA is retired, add --forget-revocations",
+        ),
+        Some(RecordKind::Issued | RecordKind::Latest) | None => return Ok(()),
+    };
+    Err(CliError::NotPerformed { problem, advice: Some(advice) })
 }
 
 fn list(engine: &UserClient) -> Result<Output, CliError> {

@@ -75,6 +75,13 @@ impl Output {
         self
     }
 
+    /// Adds a note for each warning.
+    #[must_use]
+    pub(crate) fn warnings(mut self, warnings: impl IntoIterator<Item = String>) -> Self {
+        self.notes.extend(warnings.into_iter().map(|text| format!("hsm: warning: {text}")));
+        self
+    }
+
     /// Adds a field to the JSON form.
     #[must_use]
     pub(crate) fn with(mut self, name: &str, value: Value) -> Self {

@@ -6,7 +6,7 @@ use keycore_wire::{
     ListKeyDetails, ListNamedKeys, ObjectFilter, ObjectInfo, RefusalCode, SpkiSha256,
 };
 
-use crate::connection::UserClient;
+use crate::connection::{UserClient, list_users};
 use crate::error::CliError;
 
 /// Finds the private key for a public key. Returns `None` if the user has no access to one.
@@ -19,6 +19,12 @@ pub(crate) fn key_by_spki(engine: &UserClient, spki: &[u8]) -> Result<Option<Key
         }
         result => result.map(Some),
     }
+}
+
+/// Returns whether the user owns a key, which may instead be shared with the user.
+pub(crate) fn is_owner(engine: &UserClient, key: &KeyInfo) -> Result<bool, CliError> {
+    let users = list_users(|page| engine.call(page))?;
+    Ok(users.iter().any(|user| user.id == key.owner && user.name == engine.user))
 }
 
 /// Fetches all pages of matching objects.

@@ -114,7 +114,7 @@ pub(crate) enum CertCommand {
     Revoke(Revoke),
     /// Undo a revocation; this takes effect with the CA's next revocation list
     Unrevoke(Unrevoke),
-    /// Sign a CA's revocation list, in PEM; it keeps the entries of the file that it replaces
+    /// Sign a CA's revocation list; it keeps the entries and encoding of the file that it replaces
     Crl(Crl),
     /// Record the revocations in a list that the CA has signed
     ImportCrl(ImportCrl),

@@ -1,30 +1,30 @@
 //! `hsm cert crl` and `import-crl`.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, Permissions, TryLockError};
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 use data_encoding::HEXLOWER;
 use hsm_certs::{Certificate, Days, Issuer, RevocationList, Validity};
-use keycore_wire::{Attribute, ClusterInfo, MAX_UPLOADED_MESSAGE};
+use keycore_wire::{Attribute, ClusterInfo};
 use serde_json::json;
 use time::{Duration, OffsetDateTime};
 
+use super::list_file::{self, ReplacedFile};
 use super::registry::{Entries, Entry, ListState, Registry, date_time, millis};
 use super::revocation::Authority;
 use super::signing::sign;
 use crate::connection::{Connection, UserClient};
 use crate::error::CliError;
-use crate::file::{self, OutputFile};
+use crate::file::{CryptoResult, OutputFile};
 use crate::output::Output;
 
 /// How long a revoked certificate stays in the lists after it has expired (RFC 5280, section 3.3).
 const LISTED_AFTER_EXPIRY: Duration = Duration::days(400);
 
-/// The maximum length of a file with lists, in bytes: enough for the longest message in PEM.
-const MAX_FILE_LEN: usize = 2 * MAX_UPLOADED_MESSAGE;
+/// Maximum number of times that a list is signed. A command starts again only if another has
+/// replaced the file, so this many concurrent commands all succeed.
+const MAX_ATTEMPTS: usize = 256;
 
 #[derive(Args)]
 pub(crate) struct Crl {
@@ -48,18 +48,34 @@ pub(crate) struct ImportCrl {
 
 impl Crl {
     pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
-        self.out.check()?;
-        connection.as_user(|engine| self.publish(engine))
+        let out = self.out.follow_links()?;
+        out.check()?;
+        connection.as_user(|engine| {
+            let ca = self.authority.certificate(engine)?;
+            for _ in 0..MAX_ATTEMPTS {
+                if let Some(output) = self.publish(engine, &ca, &out)? {
+                    return Ok(output);
+                }
+            }
+            Err(CliError::NotPerformed {
+                problem: "other commands keep replacing the file",
+                advice: Some("run this command again"),
+            })
+        })
     }
 
-    fn publish(&self, engine: &UserClient) -> Result<Output, CliError> {
-        let ca = self.authority.certificate(engine)?;
-        let replaced = self.replaced(&ca)?;
-        let Merged { entries, imported, mut state } = Merged::new(engine, &ca, &replaced)?;
+    /// Signs and writes the next list. Returns `None` if the file has changed meanwhile, because
+    /// the list may then be older than the one in the file.
+    fn publish(
+        &self,
+        engine: &UserClient,
+        ca: &Certificate,
+        out: &OutputFile,
+    ) -> Result<Option<Output>, CliError> {
+        let file = ReplacedFile::read(out)?;
+        let replaced = file.lists(out, ca)?;
+        let Merged { entries, imported, mut state } = Merged::new(engine, ca, &replaced)?;
         let gap = self.note_gap(engine, &mut state)?;
-        if gap.is_some() {
-            state.unrecorded_until = state.unrecorded_until.max(Entry::new(&ca)?.not_after);
-        }
         let (pem, list) =
             sign(engine, &self.authority.issuer_key, Some(self.days), &|key, now| {
                 let validity = Validity::starting(now, self.days);
@@ -68,16 +84,13 @@ impl Crl {
                 Ok((issuer.sign_list(&list, validity.not_after())?, list))
             })?;
         state.observe(&list);
-        let old = serials(&replaced);
-        let new = serials(core::slice::from_ref(&list));
-        let lock = self.out.file().and_then(lock_directory);
-        if serials(&self.replaced(&ca)?).iter().any(|it| !old.contains(it) && !new.contains(it)) {
-            return Err(CliError::NotPerformed {
-                problem: "another command has just added revocations to the file",
-                advice: Some("run this command again"),
-            });
+        let lock = out.file().and_then(list_file::lock_directory);
+        if ReplacedFile::read(out)? != file {
+            return Ok(None);
         }
 
+        let old = serials(&replaced);
+        let new = serials(core::slice::from_ref(&list));
         let added = new.difference(&old).count();
         let removed = old.difference(&new).count();
         let data = json!({
@@ -89,16 +102,26 @@ impl Crl {
             "may_be_incomplete": gap.is_some(),
         });
         let counts = format!("{} revoked, {added} added, {removed} removed", new.len());
-        let output = self.out.write(&format!("the revocation list ({counts})"), &pem, data)?;
+        let content = file.encode(&pem);
+        let result = CryptoResult {
+            description: &format!("the revocation list ({counts})"),
+            bytes: &content,
+            text: pem,
+            is_secret: false,
+        };
+        let output = out.write_bytes(&result, data)?;
+        let unreadable = list_file::make_readable(out, &content).err();
         drop(lock);
         let warnings = [
-            self.make_readable(&pem).err().map(|error| format!("can't set mode 0644: {error}")),
-            state
-                .save(engine)
-                .err()
-                .map(|error| format!("can't record the list's number: {error}")),
+            unreadable.map(|error| format!("can't set mode 0644: {error}")),
+            state.save(engine.direct()?).err().map(|error| {
+                format!("can't record the list's number, or guard the CA's key: {error}")
+            }),
             (imported > 0).then(|| {
-                format!("the CA's records lacked {imported} of the file's entries, which were kept")
+                format!(
+                    "the CA's records lacked {imported} of the file's entries or their reasons, \
+                     which were kept"
+                )
             }),
             gap.map(|cause| {
                 format!(
@@ -108,20 +131,7 @@ impl Crl {
                 )
             }),
         ];
-        let warnings = warnings.into_iter().flatten();
-        Ok(warnings.fold(output, |output, text| output.note(format!("hsm: warning: {text}"))))
-    }
-
-    /// Reads the lists in the output file. Refuses if replacing it could lose a revocation.
-    fn replaced(&self, ca: &Certificate) -> Result<Vec<RevocationList>, CliError> {
-        const ADVICE: &str = "replacing it could drop revocations. Use one file for each CA. If \
-                              this one is damaged, import a good copy with hsm cert import-crl, \
-                              and write to a new file";
-        let has_content =
-            |path: &&Path| path.metadata().is_ok_and(|it| it.is_file() && it.len() > 0);
-        let Some(path) = self.out.file().filter(has_content) else { return Ok(Vec::new()) };
-        let lists: Option<_> = read_lists(path, ca, ADVICE)?.into_iter().collect();
-        lists.ok_or_else(|| invalid(path, "it has a list with another name or signature", ADVICE))
+        Ok(Some(output.warnings(warnings.into_iter().flatten())))
     }
 
     /// Returns why the records may lack revocations, and updates `state` so that it is said once.
@@ -144,37 +154,15 @@ impl Crl {
         state.restored_at = restored_at;
         Ok(gap)
     }
-
-    /// A list is public. With a strict umask, the proxy would keep using the previous one.
-    fn make_readable(&self, pem: &str) -> std::io::Result<()> {
-        let is_written =
-            |path: &&Path| path.is_file() && fs::read(path).is_ok_and(|it| it == pem.as_bytes());
-        let written = self.out.file().filter(is_written);
-        written.map_or(Ok(()), |path| fs::set_permissions(path, Permissions::from_mode(0o644)))
-    }
 }
 
 impl ImportCrl {
     pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
-        const ADVICE: &str = "specify a complete list of the CA in --issuer, or revoke each \
-                              certificate with hsm cert revoke";
         connection.as_user(|engine| {
             let ca = self.authority.certificate(engine)?;
-            let lists: Vec<_> =
-                read_lists(&self.file, &ca, ADVICE)?.into_iter().flatten().collect();
-            if lists.is_empty() {
-                return Err(invalid(
-                    &self.file,
-                    "no list has this CA's name and signature",
-                    ADVICE,
-                ));
-            }
-            let Merged { entries, imported, mut state } = Merged::new(engine, &ca, &lists)?;
-            // Even an empty list shows that the CA was in use before its records began.
-            if !state.has_signed {
-                state.unrecorded_until = state.unrecorded_until.max(Entry::new(&ca)?.not_after);
-            }
-            state.save(engine)?;
+            let lists = list_file::read_own(&self.file, &ca)?;
+            let Merged { entries, imported, state } = Merged::new(engine, &ca, &lists)?;
+            state.save(engine.direct()?)?;
             let listed = serials(&lists);
             let undone = entries.values().filter(|it| it.undone && listed.contains(&it.serial));
             let undone = undone.count();
@@ -190,7 +178,7 @@ impl ImportCrl {
 /// A CA's records, completed from lists that it has signed.
 struct Merged {
     entries: Entries,
-    /// The number of entries that the records lacked.
+    /// The number of entries that the records lacked, or had without a compromise.
     imported: usize,
     state: ListState,
 }
@@ -208,9 +196,7 @@ impl Merged {
         let mut entries = registry.revocations(engine)?;
         let imported = registry.import(engine, lists, &mut entries)?;
         let mut state = registry.state(engine)?;
-        if imported > 0 {
-            state.unrecorded_until = state.unrecorded_until.max(Entry::new(ca)?.not_after);
-        }
+        state.guard_until_expiry(ca)?;
         lists.iter().for_each(|list| state.observe(list));
         Ok(Self { entries, imported, state })
     }
@@ -243,30 +229,6 @@ fn next_list(
     Ok(list)
 }
 
-/// Keeps other commands from replacing `file` between its last check and its replacement. Any
-/// reader of the directory can hold this lock, so publishing waits only ten seconds for it.
-fn lock_directory(file: &Path) -> Option<File> {
-    let directory = File::open(std::path::absolute(file).ok()?.parent()?).ok()?;
-    for _ in 0..500 {
-        let Err(TryLockError::WouldBlock) = directory.try_lock() else { break };
-        std::thread::sleep(core::time::Duration::from_millis(20));
-    }
-    Some(directory)
-}
-
 fn serials(lists: &[RevocationList]) -> BTreeSet<String> {
     lists.iter().flat_map(|list| &list.entries).map(|it| HEXLOWER.encode(&it.serial)).collect()
-}
-
-fn read_lists(
-    path: &Path,
-    ca: &Certificate,
-    advice: &str,
-) -> Result<Vec<Option<RevocationList>>, CliError> {
-    RevocationList::parse_all(&file::read(path, MAX_FILE_LEN)?, ca)
-        .map_err(|error| invalid(path, &error.to_string(), advice))
-}
-
-fn invalid(path: &Path, problem: &str, advice: &str) -> CliError {
-    CliError::Content { path: path.into(), problem: problem.into(), advice: Some(advice.into()) }
 }

@@ -27,7 +27,8 @@ impl Placeholder {
             let common_name = key.info().label.as_str().parse().map_err(hsm_certs::Error::from)?;
             let subject = Subject { common_name: Some(common_name), organization: None };
             let days = Days::new(36_500).map_err(hsm_certs::Error::from)?;
-            write_certificate(&self.out, &placeholder(&key.subject(), &subject, valid_for(days))?)
+            let certificate = placeholder(&key.subject(), &subject, valid_for(days))?;
+            write_certificate(engine, &self.out, &certificate)
         })
     }
 }

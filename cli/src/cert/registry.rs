@@ -37,6 +37,9 @@ const ISSUED: &str = "issued";
 const REVOKED: &str = "revoked";
 const CRL: &str = "crl";
 
+/// The reason codes `keyCompromise` and `cACompromise` (RFC 5280, section 5.3.1).
+const COMPROMISE_REASONS: [u8; 2] = [1, 2];
+
 /// The records of one CA.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Registry {
@@ -53,6 +56,19 @@ impl Registry {
     pub(crate) fn new(ca: &Certificate) -> Result<Self, CliError> {
         let key = HEXLOWER.encode(&hash(&ca.public_key()?.spki()));
         Ok(Self { key, name: short_hash(&ca.normalized_subject()?) })
+    }
+
+    /// Records that the CA needs its key until the certificate `ca` expires.
+    pub(super) fn guard(store: &dyn ObjectStore, ca: &Certificate) -> Result<(), CliError> {
+        let mut state = ListState::new(&Self::new(ca)?);
+        state.guard_until_expiry(ca)?;
+        // Only the first use writes, so that issuing needs no further transaction.
+        for object in store.all_labelled(&state.to_object()?.label)? {
+            if decode::<ListState>(&object)?.guarded_until >= state.guarded_until {
+                return Ok(());
+            }
+        }
+        state.save(store)
     }
 
     /// Records a new certificate. Returns a warning if that fails: the certificate is valid anyway,
@@ -88,12 +104,7 @@ impl Registry {
 
     /// Records a revocation, or that it is undone.
     pub(super) fn set(&self, engine: &UserClient, entry: &Entry) -> Result<(), CliError> {
-        let store = engine.direct()?;
-        store.put(&self.object(REVOKED, &entry.serial, &self.encode(entry))?)?;
-        // Lets `has_revoked` find this CA by its name.
-        if !states(engine)?.iter().any(|state| state.ca == *self) {
-            store.add(&ListState::new(self).to_object()?)?;
-        }
+        engine.direct()?.put(&self.object(REVOKED, &entry.serial, &self.encode(entry))?)?;
         let action = if entry.undone { "UnrevokeCertificate" } else { "RevokeCertificate" };
         audit(
             engine,
@@ -102,7 +113,7 @@ impl Registry {
         )
     }
 
-    /// Adds the entries of `lists` that `known` lacks to it, and returns their number. They are
+    /// Completes `known` from `lists`, and returns the number of added or changed entries. They are
     /// also recorded, except in a proposal.
     pub(super) fn import(
         &self,
@@ -110,19 +121,24 @@ impl Registry {
         lists: &[RevocationList],
         known: &mut Entries,
     ) -> Result<usize, CliError> {
-        let is_new = |entry: &Entry| {
-            known
-                .get(&entry.serial)
-                .is_none_or(|old| old.undone && old.revoked_at < entry.revoked_at)
-        };
-        let listed = lists.iter().flat_map(|list| &list.entries).map(Entry::from_revocation);
-        let mut new: Entries = listed.filter(is_new).map(|it| (it.serial.clone(), it)).collect();
+        let mut new = Entries::new();
+        for entry in lists.iter().flat_map(|list| &list.entries).map(Entry::from_revocation) {
+            let old = new.get(&entry.serial).or_else(|| known.get(&entry.serial));
+            if old.is_none_or(|old| entry.supersedes(old)) {
+                new.insert(entry.serial.clone(), entry);
+            }
+        }
         if new.is_empty() {
             return Ok(0);
         }
         let issued = self.read(engine, ISSUED)?;
         for (serial, entry) in &mut new {
-            entry.not_after = issued.get(serial).and_then(|issued| issued.not_after);
+            if let Some(record) = issued.get(serial) {
+                entry.not_after = record.not_after;
+            } else if let Some(record) = known.get(serial) {
+                entry.not_after = record.not_after;
+                entry.subject.clone_from(&record.subject);
+            }
         }
         let records: Vec<_> = new.values().map(|entry| self.encode(entry)).collect();
         if !engine.proposes {
@@ -190,16 +206,30 @@ impl Registry {
         Ok(false)
     }
 
-    /// Returns whether a CA with this key, under any name, has or may have unexpired certificates.
+    /// Returns whether this is the key of an unexpired CA, under any name.
     pub(crate) fn is_in_use(engine: &UserClient, key: SpkiSha256) -> Result<bool, CliError> {
-        let key = HEXLOWER.encode(&key.0[..16]);
+        let key = Self::key_hash(key);
         let now = Some(millis(OffsetDateTime::now_utc()));
+        if states(engine)?.iter().any(|state| state.ca.key == key && state.guarded_until >= now) {
+            return Ok(true);
+        }
+        // A CA that only 0.5.0 or older has used may have nothing but these records.
         for kind in [ISSUED, REVOKED] {
             if records(engine, kind, &key)?.iter().any(|entry| entry.not_after >= now) {
                 return Ok(true);
             }
         }
-        Ok(states(engine)?.iter().any(|it| it.ca.key == key && it.unrecorded_until >= now))
+        Ok(false)
+    }
+
+    /// Returns the hash of the CA's key in a record's label, as [`Self::key_hash`] spells it.
+    pub(crate) fn key_of(record: &ObjectContent) -> Option<&str> {
+        record.label.as_str().split(':').nth(1)
+    }
+
+    /// Returns the part of a key's hash that identifies its records.
+    pub(crate) fn key_hash(key: SpkiSha256) -> String {
+        HEXLOWER.encode(&key.0[..16])
     }
 
     /// Reads the newest record of this kind for each certificate.
@@ -222,13 +252,37 @@ impl Registry {
     }
 }
 
+/// The kinds of objects that belong to a CA.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RecordKind {
+    Issued,
+    Revoked,
+    /// A [`ListState`].
+    State,
+    /// The time of the last list.
+    Latest,
+}
+
+impl RecordKind {
+    /// Classifies an object by its id, by which a CA finds its records.
+    pub(crate) fn of(object: &ObjectContent) -> Option<Self> {
+        match str::from_utf8(object.id.as_bytes()).ok()?.split_once(':')? {
+            (ISSUED, _) => Some(Self::Issued),
+            (REVOKED, _) => Some(Self::Revoked),
+            (CRL, "state") => Some(Self::State),
+            (CRL, _) => Some(Self::Latest),
+            _ => None,
+        }
+    }
+}
+
 /// The record of a certificate.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Entry {
+pub(crate) struct Entry {
     /// In lower-case hexadecimal.
-    pub(super) serial: String,
-    pub(super) subject: String,
-    pub(super) names: Vec<String>,
+    pub(crate) serial: String,
+    pub(crate) subject: String,
+    pub(crate) names: Vec<String>,
     /// `None` if only the serial number is known.
     pub(super) not_after: Option<UnixMillis>,
     pub(super) revoked_at: Option<UnixMillis>,
@@ -239,7 +293,7 @@ pub(super) struct Entry {
     pub(super) invalid_since: Option<UnixMillis>,
     /// Whether the revocation is undone. The record stays, so that no old list brings it back.
     #[serde(default)]
-    pub(super) undone: bool,
+    pub(crate) undone: bool,
     /// The hash of the CA's name. Records of 0.4.0 have none, and apply to all CAs with the key.
     pub(super) issuer: Option<String>,
 }
@@ -259,6 +313,14 @@ impl Entry {
             not_after: Some(millis(summary.not_after)),
             ..Self::default()
         })
+    }
+
+    /// Returns the records in an object of issued or revoked certificates.
+    pub(crate) fn all_in(object: &ObjectInfo) -> Result<Vec<Self>, CliError> {
+        match object.content.value.first() {
+            Some(b'[') => decode(object),
+            _ => Ok(vec![decode(object)?]),
+        }
     }
 
     fn from_revocation(revocation: &Revocation) -> Self {
@@ -286,6 +348,15 @@ impl Entry {
         Ok(revocation)
     }
 
+    /// Returns whether this entry of a list replaces `old`, which has the same serial number.
+    fn supersedes(&self, old: &Self) -> bool {
+        let is_revoked_again = old.undone && old.revoked_at < self.revoked_at;
+        // A CA keeps the date when it changes the reason, such as that of a hold.
+        let reveals_compromise =
+            COMPROMISE_REASONS.contains(&self.reason) && !COMPROMISE_REASONS.contains(&old.reason);
+        is_revoked_again || reveals_compromise
+    }
+
     pub(super) fn is_revoked(&self) -> bool {
         self.revoked_at.is_some() && !self.undone
     }
@@ -295,8 +366,8 @@ impl Entry {
     }
 }
 
-/// The record of a CA's earlier lists.
-#[derive(Serialize, Deserialize)]
+/// The record of a CA's earlier lists, and of how long it must sign new ones.
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct ListState {
     ca: Registry,
     /// The highest CRL number so far.
@@ -307,8 +378,9 @@ pub(super) struct ListState {
     pub(super) has_signed: bool,
     /// The time of the cluster's last restore before that list.
     pub(super) restored_at: Option<UnixMillis>,
-    /// Until when certificates without a record may be valid.
-    pub(super) unrecorded_until: Option<UnixMillis>,
+    /// The expiry of the CA's certificate. Under this name, 0.5.0 also guards the key until then.
+    #[serde(rename = "unrecorded_until")]
+    guarded_until: Option<UnixMillis>,
 }
 
 impl ListState {
@@ -319,7 +391,7 @@ impl ListState {
             this_update: None,
             has_signed: false,
             restored_at: None,
-            unrecorded_until: None,
+            guarded_until: None,
         }
     }
 
@@ -329,9 +401,35 @@ impl ListState {
         (self.number, self.this_update) = observed.max((self.number, self.this_update));
     }
 
-    pub(super) fn save(&self, engine: &UserClient) -> Result<(), CliError> {
-        engine.direct()?.put(&self.to_object()?)?;
+    /// Keeps the key guarded at least until the certificate `ca` expires.
+    pub(super) fn guard_until_expiry(&mut self, ca: &Certificate) -> Result<(), CliError> {
+        self.guarded_until = self.guarded_until.max(Some(millis(ca.summary()?.not_after)));
         Ok(())
+    }
+
+    /// Stores the state, and keeps what other commands have stored since it was read.
+    pub(super) fn save(&self, store: &dyn ObjectStore) -> Result<(), CliError> {
+        let object = self.to_object()?;
+        store.update(&object.label, &|stored| {
+            let mut state = self.clone();
+            for other in stored.iter().flat_map(decode) {
+                state.merge(&other);
+            }
+            ObjectContent { value: json!(state).to_string().into_bytes(), ..object.clone() }
+        })?;
+        Ok(())
+    }
+
+    fn merge(&mut self, other: &Self) {
+        if (other.number, other.this_update) > (self.number, self.this_update) {
+            self.number = other.number;
+            self.this_update = other.this_update;
+        }
+        if !self.has_signed {
+            self.has_signed = other.has_signed;
+            self.restored_at = other.restored_at;
+        }
+        self.guarded_until = self.guarded_until.max(other.guarded_until);
     }
 
     fn to_object(&self) -> Result<ObjectContent, CliError> {
@@ -350,10 +448,7 @@ fn records(engine: &UserClient, kind: &str, key: &str) -> Result<Vec<Entry>, Cli
     objects.sort_by_key(|object| object.version);
     let mut entries = Vec::new();
     for object in &objects {
-        match object.content.value.first() {
-            Some(b'[') => entries.extend(decode::<Vec<Entry>>(object)?),
-            _ => entries.push(decode(object)?),
-        }
+        entries.extend(Entry::all_in(object)?);
     }
     Ok(entries)
 }

@@ -8,13 +8,15 @@ use keycore_wire::{KeyInfo, UnixMillis};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
+use super::guard::{guard_key, guard_own_key};
 use super::read;
 use super::registry::{Entry, Registry, millis};
 use super::signing::load_key;
-use crate::connection::{Connection, UserClient, list_users};
+use crate::connection::{Connection, UserClient};
 use crate::error::CliError;
 use crate::key_argument::KeyArgument;
 use crate::output::{Output, table, timestamp};
+use crate::query::is_owner;
 
 const SERIAL_ADVICE: &str = "copy it from hsm cert list, or from openssl x509 -noout -serial";
 
@@ -39,7 +41,8 @@ pub(crate) struct Revoke {
     /// Revoke the serial number even if the CA has no record of it
     #[arg(long, conflicts_with = "file")]
     unknown: bool,
-    /// The reason that revocation lists state; it replaces that of an earlier revocation
+    /// The reason that revocation lists state; it replaces that of an earlier revocation, except a
+    /// published compromise
     #[arg(long, value_enum)]
     reason: Option<Reason>,
     #[command(flatten)]
@@ -110,7 +113,7 @@ impl Authority {
 
 impl Revoke {
     pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
-        let entry = connection.as_user(|engine| {
+        connection.as_user(|engine| {
             let ca = self.authority.certificate(engine)?;
             let registry = Registry::new(&ca)?;
             let mut entry = if let Some(path) = &self.file {
@@ -137,13 +140,15 @@ impl Revoke {
                     Entry { revoked_at, reason: 0, invalid_since: None, undone: false, ..entry };
             }
             entry.reason = self.reason.map_or(entry.reason, |reason| reason as u8);
-            registry.set(engine, &entry).map(|()| entry)
-        })?;
-        let text = format!("revoked {} {}", entry.serial, entry.subject);
-        Ok(Output::new(text.trim_end(), to_json(&entry)).note(
-            "It is still accepted until you install a new revocation list: hsm cert crl. Engines \
-             at tcp:// read no such list.",
-        ))
+            registry.set(engine, &entry)?;
+            let text = format!("revoked {} {}", entry.serial, entry.subject);
+            let output = Output::new(text.trim_end(), to_json(&entry)).note(
+                "It is still accepted until you install a new revocation list: hsm cert crl. \
+                 Engines at tcp:// read no such list.",
+            );
+            // The guard's record also lets `has_revoked` find this CA by its name.
+            Ok(output.warnings(guard_own_key(engine.direct()?, &ca)))
+        })
     }
 
     fn unknown_entry(&self, serial: String) -> Result<Entry, CliError> {
@@ -166,19 +171,21 @@ impl Revoke {
 impl Unrevoke {
     pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         let serial = parse_serial(&self.serial)?;
-        let entry = connection.as_user(|engine| {
-            let registry = Registry::new(&self.authority.certificate(engine)?)?;
+        connection.as_user(|engine| {
+            let ca = self.authority.certificate(engine)?;
+            let registry = Registry::new(&ca)?;
             let found = registry.all(engine)?.remove(&serial).filter(|it| it.revoked_at.is_some());
             let mut entry = found.ok_or(CliError::NotPerformed {
                 problem: "this CA has no record of that revocation",
                 advice: Some("see hsm cert list; if only a list has it, run hsm cert import-crl"),
             })?;
             entry.undone = true;
-            registry.set(engine, &entry).map(|()| entry)
-        })?;
-        let text = format!("undid the revocation of {serial} {}", entry.subject);
-        Ok(Output::new(text.trim_end(), to_json(&entry))
-            .note("It is accepted again once you install a new revocation list: hsm cert crl."))
+            registry.set(engine, &entry)?;
+            let text = format!("undid the revocation of {serial} {}", entry.subject);
+            let output = Output::new(text.trim_end(), to_json(&entry))
+                .note("It is accepted again once you install a new revocation list: hsm cert crl.");
+            Ok(output.warnings(guard_own_key(engine.direct()?, &ca)))
+        })
     }
 }
 
@@ -188,6 +195,7 @@ pub(super) fn record_issue(
     (ca, key): (&Certificate, &KeyInfo),
     issued: &Certificate,
 ) -> Result<(bool, Vec<String>), CliError> {
+    let unguarded = guard_key(engine, ca);
     let unrecorded = match is_owner(engine, key) {
         Ok(true) => Registry::new(ca)?.record(engine.direct()?, issued),
         Ok(false) => Some(
@@ -205,12 +213,7 @@ pub(super) fn record_issue(
         }),
         Err(error) => Some(format!("can't check whether the issuer is revoked: {error}")),
     };
-    Ok((unrecorded.is_none(), unrecorded.into_iter().chain(revoked).collect()))
-}
-
-fn is_owner(engine: &UserClient, key: &KeyInfo) -> Result<bool, CliError> {
-    let users = list_users(|page| engine.call(page))?;
-    Ok(users.iter().any(|user| user.id == key.owner && user.name == engine.user))
+    Ok((unrecorded.is_none(), [unguarded, unrecorded, revoked].into_iter().flatten().collect()))
 }
 
 /// Returns a serial number as the records spell it.

@@ -64,7 +64,7 @@ impl TrustAnchor {
             })?;
             let key = KeyArgument::from(generated.id);
             let anchor = sign(engine, &key, None, &|key, _| Ok(root_ca(key, &profile)?))?;
-            write_certificate(&self.out, &anchor)
+            write_certificate(engine, &self.out, &anchor)
         })
     }
 }

@@ -47,6 +47,16 @@ impl OutputFile {
         }
     }
 
+    /// Returns the options for writing to the target of a symbolic link. This is only for public
+    /// content: a secret replaces the link, so that it is stored where the user has asked.
+    pub(crate) fn follow_links(&self) -> Result<Self, CliError> {
+        let out = match self.file() {
+            Some(path) => Some(write::follow_links(path, self.force)?),
+            None => self.out.clone(),
+        };
+        Ok(Self { out, force: self.force })
+    }
+
     /// Returns the file's path, or `None` if the result goes to standard output.
     pub(crate) fn file(&self) -> Option<&Path> {
         self.out.as_deref().filter(|path| !is_standard_output(path))

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use data_encoding::HEXLOWER;
 use keycore_files::rename_to_new;
 
+use super::link;
 use crate::error::CliError;
 
 /// Writes a file atomically, so that readers see all of the new content or none of it. Devices and
@@ -32,6 +33,15 @@ pub(super) fn check_writable(path: &Path, size: usize, replace: bool) -> Result<
     match written {
         Err(error) if replace && can_overwrite(path, &error) => Ok(()),
         written => written.map_err(|source| write_error(path, source)),
+    }
+}
+
+/// Returns the path to write so that a symbolic link at `path` is kept instead of replaced.
+pub(super) fn follow_links(path: &Path, replace: bool) -> Result<PathBuf, CliError> {
+    match Target::classify(path, replace)? {
+        Target::Stream => Ok(path.to_owned()),
+        Target::File => link::resolve(path, rustix::process::geteuid())
+            .map_err(|source| write_error(path, source)),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Keeps a CA's key able to sign revocation lists while its certificates are in use.
+//! Keeps a CA's key able to sign revocation lists until the CA expires.
 
 use clap::Args;
 use keycore_wire::{Attribute, Attributes, KeyId, KeyInfo};
@@ -12,8 +12,8 @@ use crate::key_argument::KeyArgument;
 /// The option of each command that permanently stops a key from signing.
 #[derive(Args)]
 pub(crate) struct CaGuard {
-    /// Proceed even if this is the key of a CA with unexpired certificates, which can then never
-    /// sign a revocation list again
+    /// Proceed even if this is the key of an unexpired CA, which can then never sign a revocation
+    /// list again
     #[arg(long)]
     abandon_certificates: bool,
 }

@@ -164,6 +164,9 @@ fn issue(
         files::ensure(path, files::PUBLIC, report, || Ok(create_ca(&key)?.pem()))?;
         report.warn(format_args!("clients need {CA_FILE} to trust the site"));
         let issuer = cert::read(files::trusted(path, Kind::File)?, |pem| Issuer::new(pem, &key))?;
+        if let Some(warning) = cert::guard_own_key(session, issuer.certificate()) {
+            report.warn(format_args!("{warning}"));
+        }
         let issued = issuer.issue(&site_key, &profile)?;
         if let Some(warning) = cert::Registry::new(issuer.certificate())?.record(session, &issued) {
             report.warn(format_args!("{warning}"));

@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use crate::approvers;
 
+mod guard;
 mod lists;
 
 const PAGE: &str = include_str!("../../../../docs/certificates.md");
@@ -184,7 +185,8 @@ fn concurrent_revocations_under_an_offline_root_are_all_listed() {
     assert_eq!(states(), ["valid"; 4]);
     // Earlier releases kept no records.
     for object in hsm("object list")["objects"].as_array().unwrap() {
-        cluster.hsm(&format!("object delete {} --yes", object["id"].as_str().unwrap())).success();
+        let id = object["id"].as_str().unwrap();
+        cluster.hsm(&format!("object delete {id} --yes --forget-revocations")).success();
     }
     std::thread::scope(|scope| {
         for (replica, number) in [(0, 0), (1, 1), (0, 2), (1, 2)] {

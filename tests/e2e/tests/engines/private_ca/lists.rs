@@ -11,18 +11,18 @@ use crate::approvers;
 const PUBLISH: &str = "cert crl $CA --out ca.crl --force";
 
 #[track_caller]
-fn shell(cluster: &Installation, script: &str) -> String {
+pub(super) fn shell(cluster: &Installation, script: &str) -> String {
     cluster.shell(&format!("set -e; CA='{ISSUER}'; {script}")).success()
 }
 
 #[track_caller]
-fn hsm(cluster: &Installation, line: &str) -> Value {
+pub(super) fn hsm(cluster: &Installation, line: &str) -> Value {
     let output = shell(cluster, &format!("hsm --output json {line}"));
     serde_json::from_str::<Value>(&output).unwrap()["data"].take()
 }
 
 #[track_caller]
-fn assert_refused(cluster: &Installation, line: &str, text: &str) {
+pub(super) fn assert_refused(cluster: &Installation, line: &str, text: &str) {
     let output = cluster.hsm(&line.replace("$CA", ISSUER));
     assert!(output.code != Some(0) && output.stderr.contains(text), "{line}: {output:?}");
 }
@@ -160,12 +160,7 @@ fn no_approved_list_removes_an_entry_unseen() {
     hsm(cluster, "--user ca cert revoke $CA --serial 01 --unknown");
     propose(&full);
     shell(cluster, &full);
-    for object in hsm(cluster, "--user ca object list")["objects"].as_array().unwrap() {
-        hsm(
-            cluster,
-            &format!("--user ca object delete {} --yes --forget-revocations", object["id"]),
-        );
-    }
+    forget_ca(cluster);
     let refused = cluster.shell(&early);
     assert!(refused.stderr.contains("its token does not show"), "{refused:?}");
     assert_eq!(propose(&late), "1");
@@ -211,7 +206,8 @@ fn importing_an_empty_list_protects_the_key() {
 fn revocations_take_no_room_from_other_users() {
     let cluster = &with_root("max-objects = 4\nmax-user-objects = 2\n");
     let create = |label| format!("object create --label {label} --file ca.pem");
-    for label in ["a", "b", "revoked:c", "crl:d"] {
+    // The record that guards the CA's key is the user's first object.
+    for label in ["b", "revoked:c", "crl:d"] {
         hsm(cluster, &create(label));
     }
     assert_refused(cluster, &create("revoked:e"), "limit for revocations");
@@ -275,8 +271,80 @@ fn a_revocation_is_undone_only_on_purpose() {
     assert_refused(cluster, &format!("cert revoke $CA --unknown --serial 8{:039}", 0), "20 bytes");
 }
 
+#[test]
+fn a_later_compromise_replaces_a_hold() {
+    let cluster = &cluster();
+    cluster.json("ca", "login");
+    outside_ca(cluster, 0);
+    hsm(cluster, "key import --label ca --file ca.key");
+    let import = |reason: &str| {
+        let row =
+            |serial| format!("R\t490101000000Z\t250101000000Z,{reason}\t{serial}\tx\t/CN=x\n");
+        fs::write(cluster.path("index"), ["03", "04"].map(row).concat()).unwrap();
+        shell(
+            cluster,
+            "openssl ca -config ca.cnf -name old -gencrl -crldays 1 -md default -keyfile ca.key \
+             -cert ca.pem -out old.crl",
+        );
+        hsm(cluster, "cert import-crl $CA --file old.crl")["imported"].clone()
+    };
+    let compromised = || {
+        publish(cluster);
+        entries(cluster, "ca.crl").matches("Key Compromise").count()
+    };
+    assert_eq!(import("certificateHold"), 2);
+    hsm(cluster, "cert unrevoke $CA --serial 04");
+    assert_eq!(import("keyCompromise"), 2);
+    assert_eq!(import("certificateHold"), 0);
+    assert_eq!(compromised(), 2);
+    hsm(cluster, "cert revoke $CA --serial 03 --reason superseded");
+    assert_eq!(compromised(), 2);
+    hsm(cluster, "cert unrevoke $CA --serial 03");
+    assert_eq!(compromised(), 1);
+}
+
+#[test]
+fn a_list_keeps_its_link_and_its_encoding() {
+    let cluster = &with_root("");
+    hsm(cluster, ISSUE);
+    shell(cluster, "mkdir www; ln -s www/current ca.crl; ln -s list www/current");
+    publish(cluster);
+    assert!(!is_revoked(cluster, "-crl_check -CRLfile www/list", "ann.pem"));
+    shell(cluster, "openssl crl -in www/list -outform DER -out der; mv der www/list");
+    hsm(cluster, "cert revoke $CA --file ann.pem");
+    shell(cluster, &format!("umask 077; hsm {PUBLISH}; test -L ca.crl; test -L www/current"));
+    assert_eq!(shell(cluster, "stat -c %a www/list"), "644\n");
+    shell(cluster, "openssl asn1parse -inform DER -in www/list -noout");
+    shell(cluster, "openssl crl -inform DER -in www/list -out list.pem");
+    assert!(is_revoked(cluster, "-crl_check -CRLfile list.pem", "ann.pem"));
+
+    // A secret never follows a link.
+    hsm(cluster, "key generate-symmetric aes --label aes --usage encrypt");
+    hsm(cluster, "crypto encrypt --key aes --data-file ca.pem --out encrypted");
+    shell(cluster, "cp www/list before");
+    hsm(cluster, "crypto decrypt --key aes --data-file encrypted --out ca.crl --force");
+    shell(cluster, "cmp before www/list; test ! -L ca.crl");
+}
+
+#[test]
+fn concurrent_revocations_and_lists_all_succeed() {
+    const PAIRS: u16 = 24;
+    let cluster = &with_root("");
+    std::thread::scope(|scope| {
+        for n in 1..=PAIRS {
+            scope.spawn(move || {
+                for line in [&format!("cert revoke $CA --serial {n} --unknown"), PUBLISH] {
+                    let mut command = cluster.hsm_at(&[n % 2], &line.replace("$CA", ISSUER));
+                    hsm_e2e::run(&mut command).success();
+                }
+            });
+        }
+    });
+    assert_eq!(entries(cluster, "ca.crl").matches("Serial Number").count(), usize::from(PAIRS));
+}
+
 /// Creates a root with the key `ca`, and a client's request.
-fn with_root(configuration: &str) -> Installation {
+pub(super) fn with_root(configuration: &str) -> Installation {
     let cluster = Installation::start(InstallationOptions { configuration, ..Default::default() });
     cluster.initialize();
     cluster.json("ca", "login");
@@ -289,7 +357,7 @@ fn with_root(configuration: &str) -> Installation {
     cluster
 }
 
-const ISSUE: &str = "cert issue-client $CA --csr ann.csr --out ann.pem --force";
+pub(super) const ISSUE: &str = "cert issue-client $CA --csr ann.csr --out ann.pem --force";
 
 #[test]
 fn records_and_lists_belong_to_a_name_and_a_key() {
@@ -336,9 +404,18 @@ fn the_key_of_a_ca_in_use_is_only_abandoned_explicitly() {
     // The first key could be enabled again, but the second has nothing left to lose.
     assert_refused(cluster, "key delete k3 --yes", "--abandon-certificates");
     hsm(cluster, "key delete k4 --yes");
+    // Earlier releases left only records of certificates.
+    forget_ca(cluster);
     add_released_record(cluster, "issued", "01", EXPIRED);
-    publish(cluster);
     hsm(cluster, "key delete ca --yes");
+}
+
+/// Deletes all records, as if no `hsm` had used the CA yet.
+pub(super) fn forget_ca(cluster: &Installation) {
+    for object in hsm(cluster, "--user ca object list")["objects"].as_array().unwrap() {
+        let id = &object["id"];
+        hsm(cluster, &format!("--user ca object delete {id} --yes --forget-revocations"));
+    }
 }
 
 const EXPIRED: u64 = 1_600_000_000_000;
@@ -363,6 +440,7 @@ fn add_released_record(cluster: &Installation, kind: &str, serial: &str, not_aft
 #[test]
 fn released_ca_records_still_open() {
     let cluster = &with_root("");
+    forget_ca(cluster);
     add_released_record(cluster, "issued", "01", UNEXPIRED);
     assert_refused(cluster, "key rotate ca", "--abandon-certificates");
     add_released_record(cluster, "revoked", "02", UNEXPIRED);
@@ -377,10 +455,10 @@ fn released_ca_records_still_open() {
 #[test]
 fn issuing_leaves_room_for_revocations_and_other_users() {
     let cluster = &with_root("max-objects = 4\n");
-    for serial in ["01", "02", "03"] {
+    for serial in ["01", "02"] {
         add_released_record(cluster, "issued", serial, EXPIRED);
     }
-    for is_recorded in [true, true, true, false] {
+    for is_recorded in [true, true, false] {
         assert_eq!(hsm(cluster, ISSUE)["recorded"], is_recorded);
     }
     cluster.json("web", "object create --label root --file ca.pem");
@@ -390,7 +468,8 @@ fn issuing_leaves_room_for_revocations_and_other_users() {
     assert!(is_revoked(cluster, VERIFY, "ann.pem"));
     hsm(cluster, "cert revoke $CA --serial 01 --unknown");
     hsm(cluster, "cert revoke $CA --serial 02 --unknown");
-    assert_refused(cluster, "cert revoke $CA --serial 03 --unknown", "limit for revocations");
-    assert_eq!(publish(cluster), [3, 2, 0]);
+    hsm(cluster, "cert revoke $CA --serial 03 --unknown");
+    assert_refused(cluster, "cert revoke $CA --serial 04 --unknown", "limit for revocations");
+    assert_eq!(publish(cluster), [4, 3, 0]);
     cluster.json("web", "object create --label revoked:other --file ca.pem");
 }
