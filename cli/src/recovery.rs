@@ -1,6 +1,7 @@
 //! `hsm user recover`: locks an intruder out of a crypto user's account, replaces the session
 //! ticket keys, and lists everything else that the intruder may have left behind.
 
+mod ca;
 mod inventory;
 mod report;
 mod tickets;
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
+use data_encoding::HEXLOWER;
 use keycore_client::blocking::Client;
 use keycore_client::{Error, Identity};
 use keycore_wire::{
@@ -20,9 +22,11 @@ use keycore_wire::{
 use crate::audit::{self, Period, TimeArgument};
 use crate::connection::{Connection, UserClient, list_users};
 use crate::error::CliError;
+use crate::idempotency::idempotency_key;
 use crate::output::{Output, timestamp};
 use crate::password::NewPassword;
 use crate::wait::{Wait, Waiter};
+use ca::Replacement;
 use report::Report;
 use tickets::TicketKeys;
 
@@ -119,11 +123,18 @@ impl Recovery {
         let findings = inventory::collect(client, &self.user(admin)?, &other_keys, since);
         log_out()?;
 
+        let findings = findings?;
+        let ca = if findings.iter().any(|finding| finding.is_ca_record) {
+            Some(Replacement::new(&self.name, &HEXLOWER.encode(&idempotency_key()?.0[..4])))
+        } else {
+            None
+        };
         let report = Report {
             user,
             since,
             tickets,
-            findings: findings?,
+            findings,
+            ca,
             audit_dir: &self.audit_dir,
             period: Period::read(&self.audit_dir, Some(self.since)),
         };

@@ -16,6 +16,8 @@ use keycore_wire::{
     RefusalCode, SpkiSha256, UnixMillis, UserInfo,
 };
 
+use super::ca::RecordSummary;
+use crate::cert::{RecordKind, Registry};
 use crate::output::timestamp;
 use crate::user_lists::format_reader;
 
@@ -28,8 +30,10 @@ pub(super) struct Finding {
     pub(super) created_at: Option<UnixMillis>,
     /// Whether it is known to have been added or changed since the given time.
     pub(super) is_recent: bool,
+    pub(super) is_ca_record: bool,
     pub(super) details: Vec<String>,
-    /// The shell commands that remove it. Empty if a rotation ties it to a key that must stay.
+    /// The shell commands that remove it. Empty for a CA's record, or if a rotation ties it to a
+    /// key that must stay.
     pub(super) remove: Vec<String>,
     /// The shell commands that keep a key from being deleted, or make it usable again.
     pub(super) restore: Vec<String>,
@@ -37,11 +41,18 @@ pub(super) struct Finding {
 
 /// Returns the findings for a user's `keys`, their shares, and the user's objects.
 pub(super) fn collect(
-    mut client: Client,
+    client: Client,
     user: &UserInfo,
     keys: &[KeyInfo],
     since: UnixMillis,
 ) -> Result<Vec<Finding>, Error> {
+    let client = RefCell::new(client);
+    let mut objects = Vec::new();
+    client.each_page(&ObjectFilter::All, &mut |page| objects.extend(page.objects))?;
+    let mut client = client.into_inner();
+
+    let contents = objects.iter().map(|object| &object.content);
+    let ca_records = contents.filter(|content| RecordKind::of(content).is_some());
     let retained = keys.iter().filter(|key| key.retired_until == Some(NEVER_EXPIRES));
     let inventory = Inventory {
         hsm: format!("hsm --user={}", user.name),
@@ -49,6 +60,7 @@ pub(super) fn collect(
         successors: keys.iter().filter_map(|key| Some((key.predecessor?, key))).collect(),
         retained: retained.map(|key| key.id).collect(),
         key_pairs: keys.iter().filter_map(|key| Some((key.spki_sha256?, key))).collect(),
+        ca_keys: ca_records.filter_map(Registry::key_of).collect(),
     };
     let mut findings = Vec::new();
     for key in keys {
@@ -62,8 +74,6 @@ pub(super) fn collect(
 
     findings.extend(inventory.public_readers(&mut client, user)?);
 
-    let mut objects = Vec::new();
-    RefCell::new(client).each_page(&ObjectFilter::All, &mut |page| objects.extend(page.objects))?;
     let mut labels = HashMap::<_, usize>::new();
     for object in &objects {
         *labels.entry(&object.content.label).or_default() += 1;
@@ -94,6 +104,7 @@ impl Finding {
             label: label.to_owned(),
             created_at: None,
             is_recent: false,
+            is_ca_record: false,
             details: Vec::new(),
             remove: Vec::new(),
             restore: Vec::new(),
@@ -110,6 +121,8 @@ struct Inventory<'a> {
     /// The old versions that are retained indefinitely.
     retained: HashSet<KeyId>,
     key_pairs: HashMap<SpkiSha256, &'a KeyInfo>,
+    /// The keys that have records of a CA, by [`Registry::key_hash`].
+    ca_keys: HashSet<&'a str>,
 }
 
 impl Inventory<'_> {
@@ -182,6 +195,15 @@ impl Inventory<'_> {
             return;
         }
         let newest = linked_versions.map_or(id, |history| history.current.id);
+        if let Some(hash) = key.spki_sha256
+            && self.ca_keys.contains(Registry::key_hash(hash).as_str())
+            && key.retired_until.is_none()
+        {
+            // Without the key, the CA could neither revoke nor list its certificates.
+            finding.details.push("the key of a CA; its certificates stay valid without it".into());
+            finding.remove.push(format!("{hsm} key disable id:{id}"));
+            return;
+        }
         if !key.attributes.has(Attribute::Destroyable) {
             if !key.attributes.has(Attribute::Modifiable) {
                 finding.details.push("can't be deleted, only disabled".to_owned());
@@ -239,11 +261,18 @@ impl Inventory<'_> {
         if !has_unique_label {
             finding.details.push("another object has the same label".to_owned());
         }
-        if content.label.as_str().starts_with("revoked:") {
-            finding.details.push("deleting it would make a revoked certificate valid".to_owned());
-            finding.remove.clear();
-        }
-        let Some(site) = StoredSite::from_content(content) else { return finding };
+        let Some(site) = StoredSite::from_content(content) else {
+            if let Some(kind) = RecordKind::of(content) {
+                let summary = RecordSummary::new(kind, object);
+                finding.is_ca_record = true;
+                // Undoing replaces the record, which keeps the date of the revocation.
+                finding.is_recent |= summary.has_undone_revocation;
+                finding.details.extend(summary.details);
+                // Deleting a record would hide its certificate, and leave it valid.
+                finding.remove.clear();
+            }
+            return finding;
+        };
         // `site remove` takes effect on the proxies immediately, but it selects objects by label.
         let name = site.name.as_str();
         if has_unique_label && StoredSite::label(name).as_ref() == Some(&content.label) {

@@ -6,14 +6,16 @@ use keycore_files::shell_path;
 use keycore_wire::{KeyInfo, UnixMillis, UserInfo};
 use serde_json::{Value, json};
 
+use super::ca::{self, Replacement};
 use super::inventory::Finding;
 use super::tickets::TicketKeys;
 use crate::audit::{self, Period};
 use crate::error::CliError;
 use crate::output::{Output, printable, timestamp};
 
-/// The operations by which a crypto user changes or deletes existing keys and objects.
-const CHANGES: [&str; 13] = [
+/// The operations by which a crypto user changes or deletes existing keys and objects, and the
+/// actions that name a CA's changes.
+const CHANGES: [&str; 16] = [
     "SetAttribute",
     "SetGivenNames",
     "SetKeyState",
@@ -27,6 +29,9 @@ const CHANGES: [&str; 13] = [
     "ReplaceObject",
     "DeleteObject",
     "UserRegisterKey",
+    "RevokeCertificate",
+    "UnrevokeCertificate",
+    "ImportRevocations",
 ];
 
 pub(super) struct Report<'a> {
@@ -35,6 +40,8 @@ pub(super) struct Report<'a> {
     pub(super) since: UnixMillis,
     pub(super) tickets: TicketKeys,
     pub(super) findings: Vec<Finding>,
+    /// Set if the user has records of a CA.
+    pub(super) ca: Option<Replacement>,
     pub(super) audit_dir: &'a Path,
     /// The coverage of the log in that directory.
     pub(super) period: Result<Period, CliError>,
@@ -103,7 +110,20 @@ impl Report<'_> {
                  any copy of the log from before a restore."
             ));
         }
+        lines.extend([String::new(), self.ca_advice()]);
         lines.join("\n")
+    }
+
+    fn ca_advice(&self) -> String {
+        match &self.ca {
+            Some(replacement) => replacement.text(),
+            // The key may be shared with this user, or the intruder may have deleted the records.
+            None => format!(
+                "If this user could sign with a CA's key, even a shared one, replace that CA:\n\
+                 see {}.",
+                ca::MANUAL
+            ),
+        }
     }
 
     fn json(&self) -> Value {
@@ -124,6 +144,7 @@ impl Report<'_> {
             },
             "recent": self.group(true).map(to_json).collect::<Value>(),
             "undetermined": self.group(false).map(to_json).collect::<Value>(),
+            "ca_advice": self.ca_advice(),
             "audit_command": self.audit_command(),
             "coverage": self.period.as_ref().map_or_else(
                 |error| json!({ "complete": false, "replicas": [], "error": error.to_string() }),

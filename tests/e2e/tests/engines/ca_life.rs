@@ -1,5 +1,6 @@
 //! A CA is renewed and gets new keys, while a proxy verifies its clients.
 
+mod break_in;
 mod generated;
 
 use std::fs;
