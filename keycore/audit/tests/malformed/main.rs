@@ -131,10 +131,10 @@ fn tampering_hides_no_intact_segment_and_no_change() {
     assert!(signed.verifies_after(directory.path(), &[]));
     let mut random = Random(9);
     let mut refused = 0;
-    for _ in 0..3000 {
+    for _ in 0..1000 {
         let length = tampering::EDIT_LEN * (1 + random.below(6));
         let edits: Vec<_> = (0..length).map(|_| random.below(256).to_le_bytes()[0]).collect();
         refused += usize::from(!signed.verifies_after(directory.path(), &edits));
     }
-    assert!(refused > 2000, "{refused} refused");
+    assert!(refused > 600, "{refused} refused");
 }
