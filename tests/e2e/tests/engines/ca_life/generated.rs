@@ -3,12 +3,13 @@
 //!
 //! The clock advances for `hsm`, the proxy and OpenSSL. The engines keep the real time.
 
+use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::{env, fs};
 
 use hsm_e2e::writers::Rng;
-use hsm_e2e::{binary, run, sample_or_full, tool, wait};
+use hsm_e2e::{CommandOutput, Token, binary, run, sample_or_full, tool, wait};
 use rustix::process::Signal;
 use rustls::{ClientConfig, HandshakeKind};
 use tempfile::TempDir;
@@ -19,10 +20,29 @@ use super::{Deployment, HOSTS};
 const STEP_DAYS: u64 = 16;
 const LIST_DAYS: u64 = 30;
 const CLIENT_DAYS: u64 = 60;
+const CA_DAYS: u64 = 1825;
+
+/// The keys of the intermediate use these in turn.
+const ALGORITHMS: [&str; 3] = ["ec --curve p256", "ed25519", "ec --curve p384"];
+
+/// The commands that would permanently stop a key from signing.
+const FINAL_COMMANDS: [&str; 7] = [
+    "key rotate",
+    "key rotate --keep",
+    "key rotate --grace 0s --yes",
+    "key delete --yes",
+    "key schedule-deletion",
+    "key schedule-deletion --after 0s --yes",
+    "key set-attribute --off sign",
+];
 
 #[derive(Debug, Clone, Copy)]
 enum Event {
     Issue,
+    /// The user web, with whom the key is shared, issues a certificate.
+    IssueAsOtherUser,
+    IssueThroughPkcs11,
+    TryToStopKey,
     Revoke,
     Publish,
     PublishAll,
@@ -40,6 +60,7 @@ struct Life {
     day: u64,
     /// For each key of the intermediate, the day of its last list.
     published_on: Vec<u64>,
+    key_ids: Vec<String>,
     clients: Vec<Client>,
     backup: String,
 }
@@ -83,6 +104,7 @@ impl Life {
             random: Rng::seeded(seed),
             day: 0,
             published_on: Vec::new(),
+            key_ids: Vec::new(),
             clients: Vec::new(),
             backup: String::new(),
         }
@@ -94,9 +116,80 @@ impl Life {
 
     /// Runs `hsm cert` on the current day, with the CA that has this label.
     fn cert(&self, ca: &str, line: &str) {
+        self.as_owner(&format!("cert {line} --issuer {ca}.pem --issuer-key {ca}")).success();
+    }
+
+    fn as_owner(&self, line: &str) -> CommandOutput {
+        self.hsm(&format!("--user ca --peer {line}"))
+    }
+
+    /// Runs `hsm` on the current day.
+    fn hsm(&self, line: &str) -> CommandOutput {
         let Deployment { cluster, proxy } = &self.deployment;
-        let line = format!("--user ca --peer cert {line} --issuer {ca}.pem --issuer-key {ca}");
-        run(cluster.hsm_at(&[0], &line).envs(proxy.environment.clone())).success();
+        run(cluster.hsm_at(&[0], line).envs(proxy.environment.clone()))
+    }
+
+    /// Issues the next client's certificate in the way that `event` names.
+    fn issue(&mut self, event: Event, key: usize) {
+        let file = format!("{}.pem", self.clients.len());
+        let line = format!("issue-client --csr ann.csr --days {CLIENT_DAYS} --out {file}");
+        match event {
+            Event::IssueAsOtherUser => {
+                let issuer = format!("--issuer ca{key}.pem --issuer-key id:{}", self.key_ids[key]);
+                self.hsm(&format!("--user web --password-file web cert {line} {issuer}")).success();
+            }
+            Event::IssueThroughPkcs11 => self.issue_through_pkcs11(key, &file),
+            _ => self.cert(&format!("ca{key}"), &line),
+        }
+        let config = self.deployment.client(&file, "ann.key");
+        self.clients.push(Client {
+            config,
+            key,
+            issued_on: self.day,
+            revocation: Revocation::None,
+        });
+    }
+
+    fn issue_through_pkcs11(&self, key: usize, file: &str) {
+        let Deployment { cluster, proxy } = &self.deployment;
+        let engines = [cluster.socket(0)];
+        let slot = "label = 'ca'\nuser = 'ca'\nlogin = 'peer'";
+        let settings = format!("engines = {engines:?}\n[[slot]]\n{slot}\n");
+        fs::write(cluster.path("pkcs11.toml"), settings).unwrap();
+        let script = format!(
+            "echo extendedKeyUsage=clientAuth >client.ext
+             openssl x509 -req -in ann.csr -extfile client.ext -days {CLIENT_DAYS} -CA ca{key}.pem \
+               -provider default -provider pkcs11 \
+               -CAkey 'pkcs11:token=ca;object=ca{key};type=private' \
+               -out leaf && cat leaf ca{key}.pem >{file}"
+        );
+        let mut shell = cluster.command(Path::new("sh"), &["-c", &script]);
+        shell.env("PKCS11_PROVIDER_MODULE", Token::library());
+        shell.env("HSM_PKCS11_CONFIG", cluster.path("pkcs11.toml"));
+        run(shell.envs(proxy.environment.clone())).success();
+    }
+
+    /// Runs every command that can stop a key from signing, without an override.
+    fn try_to_stop(&self, key: usize) {
+        // This deletes whatever is not protected, such as the records of issued certificates.
+        let objects = self.as_owner("--output json object list").json();
+        for object in objects["data"]["objects"].as_array().unwrap() {
+            self.as_owner(&format!("object delete {} --yes", object["id"].as_str().unwrap()));
+        }
+        for change in ["disable", "enable"] {
+            self.as_owner(&format!("key {change} ca{key}")).success();
+            for command in FINAL_COMMANDS {
+                let output = self.as_owner(&format!("{command} ca{key}"));
+                assert!(output.stderr.contains("--abandon-certificates"), "{command}: {output:?}");
+            }
+        }
+        assert_eq!(self.deployment.cluster.as_user("alice", "user delete ca").code, Some(1));
+    }
+
+    fn advance_clock(&mut self, days: u64) {
+        self.day += days;
+        let script = format!("echo +{}d >new && mv new clock", self.day);
+        self.deployment.cluster.shell(&script).success();
     }
 
     fn publish(&mut self, key: usize) {
@@ -113,7 +206,8 @@ impl Life {
     }
 
     fn certify(&self, key: usize) {
-        self.cert("root", &format!("ca-init --key ca{key} --cn Clients --out ca{key}.pem --force"));
+        let line = format!("ca-init --key ca{key} --cn Clients --days {CA_DAYS}");
+        self.cert("root", &format!("{line} --out ca{key}.pem --force"));
         self.deployment.cluster.shell("cat ca[0-9]*.pem >new && mv new issuers.pem").success();
     }
 
@@ -132,17 +226,12 @@ impl Life {
         // Most events concern one of the last two keys.
         let key = keys.saturating_sub(1 + self.choose(2));
         match event {
-            Event::Issue => {
-                let file = format!("{}.pem", self.clients.len());
-                let line = format!("issue-client --csr ann.csr --days {CLIENT_DAYS} --out {file}");
-                self.cert(&format!("ca{key}"), &line);
-                let config = self.deployment.client(&file, "ann.key");
-                self.clients.push(Client {
-                    config,
-                    key,
-                    issued_on: self.day,
-                    revocation: Revocation::None,
-                });
+            Event::Issue | Event::IssueAsOtherUser | Event::IssueThroughPkcs11 => {
+                self.issue(event, key);
+            }
+            Event::TryToStopKey => {
+                self.try_to_stop(key);
+                self.publish(key);
             }
             Event::Revoke => {
                 let index = self.clients.len().saturating_sub(1 + self.choose(6));
@@ -156,13 +245,13 @@ impl Life {
             Event::PublishAll => (0..keys).for_each(|key| self.publish(key)),
             Event::Renew => self.certify(key),
             Event::ReplaceKey => {
-                let generate = "--user ca --peer key generate-asymmetric-pair";
-                let algorithm = ["ec --curve p256", "ed25519", "ec --curve p384"][self.choose(3)];
-                self.deployment
-                    .cluster
-                    .hsm(&format!("{generate} {algorithm} --label ca{keys}"))
-                    .success();
+                let algorithm = ALGORITHMS[keys % ALGORITHMS.len()];
+                let options = format!("{algorithm} --label ca{keys} --share-with web");
+                let generate = format!("--output json key generate-asymmetric-pair {options}");
+                let generated = self.as_owner(&generate).json();
+                self.key_ids.push(generated["data"]["id"].as_str().unwrap().to_owned());
                 self.certify(keys);
+                self.try_to_stop(keys);
                 self.published_on.push(self.day);
                 self.publish(keys);
                 // A key that is in no backup would not survive a restore.
@@ -190,15 +279,16 @@ impl Life {
                     stream.conn.complete_io(&mut stream.sock).is_ok()
                 });
             }
-            Event::AdvanceClock => {
-                self.day += STEP_DAYS;
-                self.deployment
-                    .cluster
-                    .shell(&format!("echo +{}d >new && mv new clock", self.day))
-                    .success();
-            }
+            Event::AdvanceClock => self.advance_clock(STEP_DAYS),
         }
-        if matches!(event, Event::Publish | Event::PublishAll | Event::Renew | Event::ReplaceKey) {
+        if matches!(
+            event,
+            Event::Publish
+                | Event::PublishAll
+                | Event::Renew
+                | Event::ReplaceKey
+                | Event::TryToStopKey
+        ) {
             self.reload();
         }
     }
@@ -232,13 +322,14 @@ impl Life {
 }
 
 #[test]
-#[ignore = "needs faketime"]
+#[ignore = "needs faketime, pkcs11-provider"]
 fn published_revocations_hold_throughout_the_life_of_a_ca() {
     use Event::{
-        AdvanceClock, BackUp, Issue, Publish, PublishAll, Renew, ReplaceKey, Restore, Revoke,
+        AdvanceClock, BackUp, Issue, IssueAsOtherUser, IssueThroughPkcs11, Publish, PublishAll,
+        Renew, ReplaceKey, Restore, Revoke, TryToStopKey,
     };
 
-    tool::require("faketime");
+    tool::require_all(["faketime", "ossl-modules/pkcs11.so"]);
     let seed = env::var("HSM_TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("HSM_TEST_SEED={seed}");
     let mut life = Life::new(seed);
@@ -248,10 +339,11 @@ fn published_revocations_hold_throughout_the_life_of_a_ca() {
     life.cert("root", "crl --days 365 --out root.crl --force");
     life.apply(ReplaceKey);
     // Every history begins with a restore that loses the record of a published revocation.
-    let mut events = vec![Issue, Issue, Revoke, Publish, Restore, Publish];
+    let mut events = vec![Issue, Issue, Revoke, Publish, Restore, TryToStopKey];
     for _ in 0..sample_or_full(2, 11) {
-        let mut round = vec![Renew, ReplaceKey, BackUp, Restore];
-        round.extend([Issue, Issue, Revoke, Publish, PublishAll, AdvanceClock].repeat(2));
+        let mut round = vec![Renew, ReplaceKey, BackUp, Restore, TryToStopKey];
+        round.extend([Issue, IssueAsOtherUser, IssueThroughPkcs11]);
+        round.extend([Issue, Revoke, Publish, PublishAll, AdvanceClock].repeat(2));
         while !round.is_empty() {
             events.push(round.swap_remove(life.choose(round.len())));
         }
@@ -263,4 +355,11 @@ fn published_revocations_hold_throughout_the_life_of_a_ca() {
         resumed += life.check();
     }
     assert!(resumed > 0);
+
+    // The guard follows a renewal, and ends when the CA expires.
+    life.certify(0);
+    life.advance_clock(CA_DAYS - 1);
+    life.try_to_stop(0);
+    life.advance_clock(2);
+    life.as_owner("key delete ca0 --yes").success();
 }
