@@ -15,6 +15,7 @@ mod client_stream;
 mod deadline;
 mod drive;
 mod exchange;
+mod hint_queue;
 mod http1;
 mod http2;
 mod http3;
@@ -397,7 +398,8 @@ impl NewConnection {
                 let last_upgrade = &last_upgrade;
                 move |request| {
                     let request = split_http1(request, last_upgrade);
-                    exchange::exchange(Rc::clone(&client), request)
+                    // Many HTTP/1 clients would mistake a hint for the response.
+                    exchange::exchange(Rc::clone(&client), request, None)
                 }
             });
             let refused = |refusal: &Refusal| client.with_latest_settings().refused(refusal);

@@ -5,6 +5,7 @@ pub(crate) mod authority;
 pub(crate) mod body;
 pub(crate) mod captures;
 pub(crate) mod compression;
+pub(crate) mod early_hints;
 pub(crate) mod headers;
 pub(crate) mod http2;
 pub(crate) mod http2_frames;

@@ -52,13 +52,13 @@ use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use http::Response;
 use http::header::{AUTHORIZATION, COOKIE, HOST};
 use http::uri::PathAndQuery;
+use http::{HeaderMap, Response};
 use hyper::client::conn::http1::Builder as Http1Builder;
 use tokio::time::Instant;
 
-use crate::config::{Balance, Limits, Timeouts};
+use crate::config::{Balance, Limits, Timeouts, UpstreamUrl};
 use crate::http::respond::ForwardError;
 use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::connection::ClientConnection;
@@ -274,6 +274,9 @@ impl Tried {
 /// The head of an upstream's response, and the connection over which its body will arrive.
 pub(crate) type UpstreamResponse = (Box<Response<UpstreamBody>>, Lease);
 
+/// Receives each of a server's [Early Hints](crate::http::early_hints), in the request's task.
+type OnHint<'a> = &'a dyn Fn(HeaderMap, &UpstreamUrl);
+
 impl Upstreams {
     /// Creates the worker's upstreams, without any connections.
     pub(crate) fn new(limits: &Limits, timeouts: &Timeouts) -> Self {
@@ -325,6 +328,7 @@ impl Upstreams {
         client: &Rc<ClientConnection>,
         mut outgoing: Outgoing,
         record: Option<&UpstreamRecord>,
+        on_hint: OnHint<'_>,
     ) -> Result<(UpstreamResponse, Option<String>), ForwardError> {
         let named = upstream.by_name.as_ref().and_then(|by_name| {
             by_name.get(upstream, outgoing.request.headers().get(HOST)?.to_str().ok()?)
@@ -395,8 +399,15 @@ impl Upstreams {
             let mut response = loop {
                 let trace = record.and_then(UpstreamRecord::trace);
                 let settings = &self.settings;
-                let sending =
-                    send::send(pool, settings, client, outgoing, &retries, has_other, trace);
+                let sending = send::send(
+                    pool,
+                    settings,
+                    client,
+                    outgoing,
+                    &retries,
+                    has_other,
+                    (trace, on_hint),
+                );
                 let mut error = match sending.await {
                     Ok(response) => {
                         pool.endpoint().health.succeeded();

@@ -166,7 +166,7 @@ async fn send(
     };
     let upstreams = &client.forwarder.upstreams;
     let ((response, lease), sticky_cookie) =
-        upstreams.send(&service.servers, &client.connection, outgoing, None).await?;
+        upstreams.send(&service.servers, &client.connection, outgoing, None, &|_, _| {}).await?;
     let (mut head, incoming) = response.into_parts();
     let challenges: Vec<_> = head.headers.get_all(PROXY_AUTHENTICATE).iter().cloned().collect();
     let prepared = if head.status.is_informational() {

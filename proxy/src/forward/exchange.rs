@@ -24,6 +24,7 @@ use super::access::{AccessRequest, Grant};
 use super::activity::{InFlight, PendingUpload};
 use super::admission::{Permit, Refusal, admit, count_for_client};
 use super::deadline::Deadline;
+use super::hint_queue::HintQueue;
 use super::http1::refusal::is_hyper_error_status;
 use super::recorder::RequestRecord;
 use super::redirect;
@@ -33,11 +34,11 @@ use super::target::{Target, add_missing_host, log_refused, origin_form};
 use super::tunnel::Tunnel;
 use super::url_rewrite::UrlRewriter;
 use super::{Client, Role, buffering, no_content};
-use crate::config::Redirect;
+use crate::config::{Redirect, UpstreamUrl};
 use crate::http::body::{ClientBody, ContinueGate, RequestBody};
 use crate::http::compression::AcceptedCoding;
 use crate::http::headers::{self, Framing, RequestHead};
-use crate::http::policy::HttpPolicy;
+use crate::http::policy::{ExpandedValues, HttpPolicy};
 use crate::http::respond::{self, ForwardError};
 use crate::http::variables::RequestInfo;
 use crate::metrics::ServerError;
@@ -48,10 +49,11 @@ use crate::sites::resolution::Answer;
 use crate::sites::routes::RouteEntry;
 use crate::upstream::{Outgoing, ServerGroup, UpstreamResponse, Upstreams};
 
-/// Answers one request.
+/// Answers one request. Its upstream's Early Hints go to `hints`.
 pub(super) async fn exchange(
     client: Rc<Client>,
     (mut head, body): (Box<Parts>, ClientBody),
+    hints: Option<&HintQueue>,
 ) -> Result<Response<ResponseBody>, Infallible> {
     let has_body = !body.is_end_stream();
     let (client, in_flight, mut record) = begin(client, &mut head, has_body);
@@ -59,7 +61,7 @@ pub(super) async fn exchange(
     let version = head.version;
     let is_grpc = has_body && version >= Version::HTTP_2 && headers::is_grpc(&head.headers);
     let mut stall = client.forwarder.timeouts.stall;
-    let mut response = match forward(&client, (head, body), &mut record, &mut stall).await {
+    let mut response = match forward(&client, (head, body), hints, &mut record, &mut stall).await {
         Ok(response) => response,
         Err(failure) => {
             log_failure(&client, record.site_name(), failure).response(version).map(Source::local)
@@ -136,6 +138,7 @@ fn detach(request: &mut Parts) {
 async fn forward(
     client: &Client,
     request: (Box<Parts>, ClientBody),
+    hints: Option<&HintQueue>,
     record: &mut RequestRecord,
     stall: &mut Duration,
 ) -> Result<Response<Source>, ForwardError> {
@@ -244,7 +247,16 @@ async fn forward(
     }
     let servers = record.upstream();
     let servers = servers.as_deref();
-    let context = RequestContext { client, site, permit: &permit, policy, info: &info, servers };
+    let context = RequestContext {
+        client,
+        site,
+        permit: &permit,
+        policy,
+        info: &info,
+        expanded: &expanded,
+        servers,
+        hints,
+    };
     let mut response = match respond(&context, parts, body, add_headers).await {
         Ok(response) => response,
         Err(failure) => {
@@ -359,8 +371,12 @@ struct RequestContext<'a> {
     /// The route's policy, or else the site's.
     policy: &'a HttpPolicy,
     info: &'a RequestInfo<'a>,
+    /// The values of the header rules.
+    expanded: &'a ExpandedValues,
     /// Records which servers were tried, for logs and traces. `None` if neither needs it.
     servers: Option<&'a UpstreamRecord>,
+    /// `None` if the client gets no Early Hints.
+    hints: Option<&'a HintQueue>,
 }
 
 /// Gets the response from the request's destination.
@@ -517,7 +533,9 @@ async fn to_upstream(
     let mut deadline = policy.exchange_timeout.map(Deadline::new);
     let (upstream_response, cookie) = {
         let progress = outgoing.progress.clone();
-        let mut sending = pin!(upstreams.send(upstream, &client.connection, outgoing, servers));
+        let on_hint = |hint, server: &UpstreamUrl| forward_hint(context, rewriter, hint, server);
+        let mut sending =
+            pin!(upstreams.send(upstream, &client.connection, outgoing, servers, &on_hint));
         poll_fn(|cx| {
             if client.activity.is_client_gone() {
                 // Without a body to deliver, nothing keeps the request going.
@@ -555,6 +573,26 @@ async fn to_upstream(
         return Ok(response.map(|source| source.buffered(&client.forwarder, stall)));
     }
     Ok(response)
+}
+
+/// Queues a hint of `server` for the client, with the same rules as a response.
+#[cold]
+fn forward_hint(
+    context: &RequestContext<'_>,
+    rewriter: UrlRewriter<'_>,
+    hint: HeaderMap,
+    server: &UpstreamUrl,
+) {
+    let RequestContext { policy, expanded, hints: Some(hints), .. } = *context else { return };
+    hints.push(hint, |hint| {
+        if policy.addresses.rewrites_location {
+            rewriter.rewrite_links(hint.headers_mut(), server);
+        }
+        if policy.restores_prefix {
+            rewriter.restore_prefix_of_links(hint.headers_mut());
+        }
+        policy.rewrite_response(hint, expanded);
+    });
 }
 
 /// A protocol upgrade requested by the client.

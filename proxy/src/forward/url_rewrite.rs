@@ -3,7 +3,9 @@
 
 use std::borrow::Cow;
 
-use http::header::{CONTENT_LOCATION, HeaderMap, HeaderName, HeaderValue, LOCATION, REFRESH};
+use http::header::{
+    CONTENT_LOCATION, Entry, HeaderMap, HeaderName, HeaderValue, LINK, LOCATION, REFRESH,
+};
 
 use crate::config::{HostHeader, UpstreamAddress, UpstreamScheme, UpstreamUrl};
 use crate::http::authority::host_and_port;
@@ -41,24 +43,35 @@ impl UrlRewriter<'_> {
     /// address.
     #[cold]
     pub(crate) fn restore_prefix(self, headers: &mut HeaderMap) {
-        self.rewrite_urls(headers, &|text| {
-            let (path, rest) = match text.as_bytes() {
-                [b'/', b'/', ..] => {
-                    let tail =
-                        text[2..].strip_prefix(self.site).filter(|it| it.starts_with('/'))?;
-                    tail.split_at(tail.find(['?', '#']).unwrap_or(tail.len()))
-                }
-                [b'/', b'\\', ..] => return None,
-                [b'/', ..] => text.split_at(text.find(['?', '#']).unwrap_or(text.len())),
-                _ => {
-                    let url = Url::parse(text).filter(|url| self.is_site(url.authority))?;
-                    let site = Url { authority: self.site, ..url };
-                    (url.port() == site.port()).then_some((url.path, url.rest))?
-                }
-            };
-            let origin = &text[..text.len() - path.len() - rest.len()];
-            Some(format!("{origin}{}{rest}", self.route?.to_public_path(path)))
-        });
+        self.rewrite_urls(headers, &|url| self.with_prefix(url));
+    }
+
+    /// Like [`Self::rewrite_response`], for the URLs in `Link`.
+    pub(crate) fn rewrite_links(self, headers: &mut HeaderMap, server: &UpstreamUrl) {
+        change_links(headers, &|url| self.public_url(url, server));
+    }
+
+    /// Like [`Self::restore_prefix`], for the URLs in `Link`.
+    pub(crate) fn restore_prefix_of_links(self, headers: &mut HeaderMap) {
+        change_links(headers, &|url| self.with_prefix(url));
+    }
+
+    fn with_prefix(self, text: &str) -> Option<String> {
+        let (path, rest) = match text.as_bytes() {
+            [b'/', b'/', ..] => {
+                let tail = text[2..].strip_prefix(self.site).filter(|it| it.starts_with('/'))?;
+                tail.split_at(tail.find(['?', '#']).unwrap_or(tail.len()))
+            }
+            [b'/', b'\\', ..] => return None,
+            [b'/', ..] => text.split_at(text.find(['?', '#']).unwrap_or(text.len())),
+            _ => {
+                let url = Url::parse(text).filter(|url| self.is_site(url.authority))?;
+                let site = Url { authority: self.site, ..url };
+                (url.port() == site.port()).then_some((url.path, url.rest))?
+            }
+        };
+        let origin = &text[..text.len() - path.len() - rest.len()];
+        Some(format!("{origin}{}{rest}", self.route?.to_public_path(path)))
     }
 
     fn rewrite_urls(self, headers: &mut HeaderMap, change: &dyn Fn(&str) -> Option<String>) {
@@ -205,6 +218,38 @@ fn changed(
     change(std::str::from_utf8(value?.as_bytes()).ok()?)?.try_into().ok()
 }
 
+/// Applies `change` to each target of each `Link` header (RFC 8288, section 3).
+fn change_links(headers: &mut HeaderMap, change: &dyn Fn(&str) -> Option<String>) {
+    let Entry::Occupied(mut links) = headers.entry(LINK) else { return };
+    for value in links.iter_mut() {
+        if let Some(new) = changed(Some(value), |text| Some(with_changed_targets(text, change))) {
+            *value = new;
+        }
+    }
+}
+
+fn with_changed_targets(links: &str, change: &dyn Fn(&str) -> Option<String>) -> String {
+    let mut result = String::new();
+    // A parameter's quoted value may contain angle brackets.
+    let mut is_quoted = false;
+    let mut chars = links.chars();
+    while let Some(next) = chars.next() {
+        result.push(next);
+        match next {
+            '"' => is_quoted = !is_quoted,
+            '\\' if is_quoted => result.extend(chars.next()),
+            '<' if !is_quoted => {
+                let rest = chars.as_str();
+                let (target, rest) = rest.split_at(rest.find('>').unwrap_or(rest.len()));
+                result.push_str(change(target).as_deref().unwrap_or(target));
+                chars = rest.chars();
+            }
+            _ => {}
+        }
+    }
+    result
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -214,6 +259,17 @@ mod tests {
     fn route(path: &str, rewrite: &str) -> Route {
         let upstream = Upstream::Http(ServerGroup::to("http://a".parse().unwrap()).unwrap());
         Route { path: path.into(), upstream, rewrite: Some(rewrite.into()) }
+    }
+
+    #[test]
+    fn only_the_targets_of_links_change() {
+        for (links, expected) in [
+            ("<a>; rel=preload, <b,c>;as=style", "<A>; rel=preload, <B,C>;as=style"),
+            (r#"<a>; title="<b> \" <c>", <d"e>, <f>"#, r#"<A>; title="<b> \" <c>", <D"E>, <F>"#),
+            (r#"<>; title="<é"#, r#"<>; title="<é"#),
+        ] {
+            assert_eq!(with_changed_targets(links, &|url| Some(url.to_uppercase())), expected);
+        }
     }
 
     fn rewritten(

@@ -281,7 +281,7 @@ async fn probe(
     headers.insert(CONNECTION, HeaderValue::from_static("close"));
     adapt_request(&mut request, &connection, target.url.scheme(), None)?;
     let response = connection
-        .send(Box::new(request), None)
+        .send(Box::new(request), None, &drop)
         .await
         .map_err(|error| CheckError::ConnectionFailed(error.error))?;
     let status = response.status();

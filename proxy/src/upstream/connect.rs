@@ -7,7 +7,7 @@ use std::rc::{Rc, Weak};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use http::{Request, Response};
+use http::{HeaderMap, Request, Response};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{AbortHandle, spawn_local};
@@ -326,12 +326,13 @@ impl Connection {
         &mut self,
         request: Box<Request<RequestBody>>,
         forwarded: Option<Rc<ForwardedHeaders>>,
+        on_hint: &dyn Fn(HeaderMap),
     ) -> Result<Box<Response<UpstreamBody>>, NoResponse> {
         match &mut self.sender {
-            Sender::Http1(sender) => sender.send(request, forwarded).await,
+            Sender::Http1(sender) => sender.send(request, forwarded, on_hint).await,
             Sender::Http2(stream) => {
                 stream.is_open = true;
-                Box::pin(stream.sender.send(request)).await.map(Box::new)
+                Box::pin(stream.sender.send(request, on_hint)).await.map(Box::new)
             }
         }
     }

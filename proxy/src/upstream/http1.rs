@@ -27,7 +27,7 @@ use std::task::{Context, Poll, Waker, ready};
 
 use bytes::BytesMut;
 use http::header::{TRANSFER_ENCODING, UPGRADE};
-use http::{Method, Request, Response, StatusCode};
+use http::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper::client::conn::http1::{self, Builder, SendRequest};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -152,11 +152,13 @@ impl Http1 {
     }
 
     /// Sends a request on a connection that is new or [ready](Self::is_ready). The connection is
-    /// reset if it is dropped before [`Self::request_done`] was called.
+    /// reset if it is dropped before [`Self::request_done`] was called. `on_hint` gets the Early
+    /// Hints of a direct request.
     pub(super) async fn send(
         &mut self,
         request: Box<Request<RequestBody>>,
         forwarded: Option<Rc<ForwardedHeaders>>,
+        on_hint: &dyn Fn(HeaderMap),
     ) -> Result<Box<Response<UpstreamBody>>, NoResponse> {
         request.body().set_send_queue(self.shared.borrow().tracker.send_queue());
         if forwarded.is_none() && !self.sends_directly(&request) {
@@ -175,6 +177,9 @@ impl Http1 {
                 if is_delegated {
                     shared.task.wake_by_ref();
                 }
+            }
+            if !shared.exchange.hints.is_empty() {
+                mem::take(&mut shared.exchange.hints).into_iter().for_each(on_hint);
             }
             let Some(result) = shared.response.take() else {
                 shared.reader.clone_from(cx.waker());
@@ -236,7 +241,7 @@ impl Http1 {
                 // hyper's errors lack details, so parse the response again.
                 let received = tracker.last_head();
                 let mut reader = HeadReader::new(&Method::GET);
-                let parsed = reader.push(&received, &mut None);
+                let parsed = reader.push(&received, &mut None, &mut Vec::new());
                 if error.error().is_parse() {
                     let unknown = || UpstreamError::Protocol(diagnose(&received));
                     return Err(parsed.err().unwrap_or_else(unknown).into());
@@ -338,6 +343,7 @@ impl Shared {
         match self.exchange.poll(cx, stream) {
             Poll::Ready(Ok(head)) => self.deliver(Ok(head)),
             Poll::Ready(Err(error)) => self.abort(error),
+            Poll::Pending if !self.exchange.hints.is_empty() => self.reader.wake_by_ref(),
             Poll::Pending => self.settle(),
         }
     }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use h2::Reason;
 use h2::client::{Builder, SendRequest};
 use http::header::{CONTENT_LENGTH, TE};
-use http::{Request, Response};
+use http::{HeaderMap, Request, Response};
 use hyper::body::Body;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -23,9 +23,9 @@ use super::stream::{ExchangeTracker, Resettable, Stream};
 use super::{BUFFER_SIZE, sharing};
 use crate::boxed::spawn_local;
 use crate::http::body::RequestBody;
-use crate::http::headers;
 use crate::http::http2::{BodyWriter, DATA_FRAME_BUDGET, KeepAlive, Receiver};
 use crate::http::upstream_error::UpstreamError;
+use crate::http::{early_hints, headers};
 use crate::peers::transport::Transport;
 
 /// The maximum size of the headers in an HTTP/2 response, in bytes.
@@ -124,6 +124,7 @@ impl Http2Sender {
     pub(super) async fn send(
         &mut self,
         request: Box<Request<RequestBody>>,
+        on_hint: &dyn Fn(HeaderMap),
     ) -> Result<Response<UpstreamBody>, NoResponse> {
         // A handle would keep its last stream alive if that had to wait.
         let mut sender = match self.sender.clone().ready().await {
@@ -145,6 +146,11 @@ impl Http2Sender {
         let mut upload = Upload { writer, _request: Rc::clone(&self.requests.0) };
         let response = poll_fn(|cx| {
             let _ = Pin::new(&mut upload).poll(cx);
+            while let Poll::Ready(Some(Ok(interim))) = response.poll_informational(cx) {
+                if let Some(hint) = early_hints::select(interim.status(), interim.headers()) {
+                    on_hint(hint);
+                }
+            }
             Pin::new(&mut response).poll(cx)
         });
         let (head, data) = response.await.map_err(UpstreamError::from)?.into_parts();

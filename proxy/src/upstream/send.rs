@@ -7,8 +7,9 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 
 use http::header::{TRANSFER_ENCODING, UPGRADE};
-use http::{HeaderValue, Request, Response, StatusCode, Version};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version};
 use hyper::body::Body;
+use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::connect::Connection;
@@ -18,9 +19,10 @@ use super::login::Credentials;
 use super::no_response::NoResponse;
 use super::pool::{InFlight, Pool};
 use super::retry::{Outcome, Replay, Retries};
-use super::{Settings, UpstreamBody, UpstreamResponse, framing};
+use super::{OnHint, Settings, UpstreamBody, UpstreamResponse, framing};
 use crate::config::{ErrorStatus, UpstreamProtocol, UpstreamScheme};
 use crate::http::body::{ContinueGate, Progress, RequestBody};
+use crate::http::early_hints::{self, MAX_HINTS};
 use crate::http::headers::{self, ForwardedHeaders};
 use crate::http::respond::ForwardError;
 use crate::http::upstream_error::UpstreamError;
@@ -86,7 +88,7 @@ pub(super) async fn send(
     mut outgoing: Outgoing,
     retries: &Retries,
     has_other: bool,
-    trace: Option<&Rc<RequestTrace>>,
+    (trace, on_hint): (Option<&Rc<RequestTrace>>, OnHint<'_>),
 ) -> Result<UpstreamResponse, Box<SendError>> {
     if pool.server().url.protocol() != UpstreamProtocol::Http1 {
         outgoing.write_forwarded();
@@ -163,18 +165,25 @@ pub(super) async fn send(
     if needs_copy && let Some(progress) = progress {
         progress.keep_body();
     }
-    if let Some(continue_gate) = outgoing.continue_gate.clone() {
-        hyper::ext::on_informational(request, move |response| {
-            if response.status() == StatusCode::CONTINUE {
-                continue_gate.open();
-            }
-        });
+    let mut hints_of_hyper = None;
+    if !is_direct && !connection.is_http2() {
+        hints_of_hyper = Some(watch_interim_responses(request, outgoing.continue_gate.clone()));
     }
     let response_timeout = outgoing.timeout.unwrap_or(settings.response);
     let timer = connection.response_timer.take();
     let mut timer = timer.unwrap_or_else(|| Box::pin(sleep(response_timeout)));
     let sent = {
-        let response = pin!(connection.send(outgoing.request, outgoing.forwarded.clone()));
+        let on_hint = |hint| on_hint(hint, &pool.server().url);
+        let mut sending =
+            pin!(connection.send(outgoing.request, outgoing.forwarded.clone(), &on_hint));
+        let response = pin!(poll_fn(|cx| {
+            while let Some(hints) = &mut hints_of_hyper
+                && let Poll::Ready(Some(hint)) = hints.poll_recv(cx)
+            {
+                on_hint(hint);
+            }
+            sending.as_mut().poll(cx)
+        }));
         await_response(timer.as_mut(), response_timeout, progress, response).await
     };
     connection.response_timer = Some(timer);
@@ -238,6 +247,25 @@ pub(super) async fn send(
         }));
     }
     Ok((response, lease))
+}
+
+/// Makes hyper open the gate at `100 Continue`, and returns the request's Early Hints. hyper reports
+/// both in the connection's task.
+fn watch_interim_responses(
+    request: &mut Request<RequestBody>,
+    continue_gate: Option<ContinueGate>,
+) -> mpsc::Receiver<HeaderMap> {
+    let (sender, hints) = mpsc::channel(MAX_HINTS);
+    hyper::ext::on_informational(request, move |response| {
+        if let Some(hint) = early_hints::select(response.status(), response.headers()) {
+            let _is_full = sender.try_send(hint);
+        } else if let Some(continue_gate) = &continue_gate
+            && response.status() == StatusCode::CONTINUE
+        {
+            continue_gate.open();
+        }
+    });
+    hints
 }
 
 /// Whether `status` is one of the server's `retry-statuses`.

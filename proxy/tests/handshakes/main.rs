@@ -14,6 +14,7 @@ mod certificate_health;
 mod certificates;
 mod client_certificates;
 mod client_limits;
+mod early_hints;
 mod failures;
 mod flow_control;
 mod http2;

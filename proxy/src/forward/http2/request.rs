@@ -15,6 +15,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use super::pacer::Start;
 use super::shared_io::WeakIo;
 use crate::forward::activity::{InFlight, PendingUpload};
+use crate::forward::hint_queue::HintQueue;
 use crate::forward::priority::{Priority, ScheduledBody, SendOrder};
 use crate::forward::stream::{Continue, finish_abandoned, split};
 use crate::forward::{Client, exchange};
@@ -72,13 +73,21 @@ async fn serve(
         None => (ClientBody::default(), Continue::default()),
     };
     let response = {
-        let mut exchange = pin!(exchange::exchange(Rc::clone(&client), (head, body)));
+        let hints = HintQueue::default();
+        let mut exchange = pin!(exchange::exchange(Rc::clone(&client), (head, body), Some(&hints)));
         let mut is_first = true;
         let answered = if let Some(error) = closed {
             Err(error)
         } else {
             poll_fn(|cx| {
-                if let Poll::Ready(Ok(response)) = exchange.as_mut().poll(cx) {
+                let polled = exchange.as_mut().poll(cx);
+                while let Some(hint) = hints.pop() {
+                    // h2 would send it even on a closed stream, whose error is handled below.
+                    if reply.poll_reset(cx).is_pending() {
+                        let _ = reply.send_informational(hint);
+                    }
+                }
+                if let Poll::Ready(Ok(response)) = polled {
                     return Poll::Ready(Ok(response));
                 }
                 if let Poll::Ready(interim) = send_continue.poll_due(cx) {

@@ -16,6 +16,7 @@ use super::frames::{self, Reader, Writer};
 use super::{Shared, head, qpack};
 use crate::forward::activity::InFlight;
 use crate::forward::exchange;
+use crate::forward::hint_queue::HintQueue;
 use crate::forward::priority::{Priority, ScheduledBody};
 use crate::forward::stream::{Continue, content_length, finish_abandoned, split};
 use crate::http::body::{ClientBody, MAX_DISCARD_TIME, StallTimer};
@@ -188,13 +189,17 @@ async fn answer(
     let is_head = request.method() == Method::HEAD;
     let priority =
         Priority::from_request(request.headers(), &shared.order, || client.is_load_balancer());
-    let mut answer = pin!(exchange::exchange(client, exchange::split(request)));
+    let hints = HintQueue::default();
+    let mut answer = pin!(exchange::exchange(client, exchange::split(request), Some(&hints)));
     loop {
         let interim = poll_fn(|cx| {
             if let Poll::Ready(Ok(response)) = answer.as_mut().poll(cx) {
                 return Poll::Ready(Ok(Err(response)));
             }
             let _ = writer.stream.poll_end(cx)?;
+            if let Some(hint) = hints.pop() {
+                return Poll::Ready(Ok(Ok(hint)));
+            }
             send_continue.poll_due(cx).map(|interim| Ok::<_, StreamError>(Ok(interim)))
         });
         match interim.await {
@@ -205,9 +210,17 @@ async fn answer(
                 return Err(error.into());
             }
             Ok(Ok(interim)) => {
-                write_headers(writer, Some(interim.status()), interim.headers()).await?;
+                let written =
+                    write_headers(writer, Some(interim.status()), interim.headers()).await;
+                // If the client has left, the next poll delivers its upload.
+                if !shared.quic.has_client_left() {
+                    written?;
+                }
             }
             Ok(Err(response)) => {
+                while let Some(hint) = hints.pop() {
+                    write_headers(writer, Some(hint.status()), hint.headers()).await?;
+                }
                 let (head, body) = split(response, is_head);
                 let order = shared.order.clone();
                 let id = writer.stream.id();

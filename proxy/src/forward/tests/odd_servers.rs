@@ -65,7 +65,8 @@ fn a_malformed_response_head_is_refused_with_the_reason() {
                 continue_gate: None,
                 timeout: None,
             };
-            let sent = proxy.forwarder.upstreams.send(&group, &client, outgoing, None).await;
+            let sent =
+                proxy.forwarder.upstreams.send(&group, &client, outgoing, None, &|_, _| {}).await;
             let failure = sent
                 .err()
                 .unwrap_or_else(|| panic!("{reason}: the response was accepted"))

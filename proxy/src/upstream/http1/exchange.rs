@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::BytesMut;
-use http::Request;
+use http::{HeaderMap, Request};
 use tokio::io::{AsyncRead, ReadBuf};
 
 use super::head::{self, Head, HeadReader};
@@ -38,6 +38,8 @@ pub(super) struct Exchange {
     write_error: Option<std::io::Error>,
     /// Set from the first write until the head of the response is complete.
     reader: Option<HeadReader>,
+    /// The Early Hints that the request's task has yet to take. It takes them before the response.
+    pub(super) hints: Vec<HeaderMap>,
 }
 
 impl Exchange {
@@ -93,7 +95,7 @@ impl Exchange {
                 ready!(polled)?;
                 return Poll::Ready(Err(UpstreamError::Closed));
             }
-            if let Some(head) = reader.push(read.filled(), &mut self.request)? {
+            if let Some(head) = reader.push(read.filled(), &mut self.request, &mut self.hints)? {
                 self.reader = None;
                 return Poll::Ready(Ok(head));
             }

@@ -93,7 +93,7 @@ fn parse(method: &Method, bytes: &[u8], size: usize) -> Option<Parsed> {
     let mut reads = bytes.chunks(size);
     let mut reader = HeadReader::new(method);
     let (Head { response, mut decoder, is_keep_alive, .. }, mut buffer) = loop {
-        if let Some(head) = reader.push(reads.next()?, &mut None).ok()? {
+        if let Some(head) = reader.push(reads.next()?, &mut None, &mut Vec::new()).ok()? {
             break head;
         }
     };

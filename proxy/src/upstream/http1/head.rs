@@ -9,6 +9,7 @@ use hyper::ext::ReasonPhrase;
 
 use super::decode::Decoder;
 use crate::http::body::RequestBody;
+use crate::http::early_hints::{self, MAX_HINTS};
 use crate::http::headers::loops::{CDN_LOOP, FIRST_PASS_LINE};
 use crate::http::headers::{append_line, closes_connection, has, parse_number, tokens};
 use crate::http::upstream_error::UpstreamError;
@@ -57,7 +58,7 @@ pub(super) struct Head {
     pub(super) is_keep_alive: bool,
 }
 
-/// Collects the bytes of a response until its head is complete. Skips interim responses.
+/// Collects the bytes of a response until its final head is complete.
 pub(super) struct HeadReader {
     /// The start of a head that did not arrive in one read.
     partial: Vec<u8>,
@@ -76,11 +77,12 @@ impl HeadReader {
     }
 
     /// Adds bytes. Once the head is complete, returns it with the bytes that follow it. A final
-    /// response takes `request`, to reuse its header map.
+    /// response takes `request`, to reuse its header map. Early Hints are added to `hints`.
     pub(super) fn push(
         &mut self,
         new: &[u8],
         request: &mut Option<Box<Request<RequestBody>>>,
+        hints: &mut Vec<HeaderMap>,
     ) -> Result<Option<(Head, BytesMut)>, UpstreamError> {
         let before = self.partial.len();
         let mut rest = new;
@@ -99,6 +101,9 @@ impl HeadReader {
                 self.interim_responses += 1;
                 if self.interim_responses > MAX_INTERIM_RESPONSES {
                     return Err(UpstreamError::Protocol("it sent over 1,000 interim responses"));
+                }
+                if hints.len() < MAX_HINTS {
+                    hints.extend(early_hints::select(status, response.headers()));
                 }
             }
         }

@@ -97,7 +97,7 @@ async fn outcome(
     let request = request(method, target);
     let client = spawn_local(async move {
         let mut outcome = Outcome::default();
-        if let Ok(response) = connection.send(request, None).await {
+        if let Ok(response) = connection.send(request, None, &drop).await {
             let (mut head, body) = response.into_parts();
             outcome.length = hyper::body::Body::size_hint(&body).exact();
             outcome.reason = head.extensions.remove();
@@ -252,7 +252,8 @@ fn a_connection_switches_between_hyper_and_direct_exchanges() {
         for uses_hyper in [false, true, true, false, false, true, false] {
             connection.keeps_header_case = uses_hyper;
             let served = serve(server, OK.to_vec(), 1000);
-            let body = connection.send(request("GET", "/"), None).await.ok().unwrap().into_body();
+            let body =
+                connection.send(request("GET", "/"), None, &drop).await.ok().unwrap().into_body();
             assert_eq!(body.headers_share_buffer(), uses_hyper);
             assert_eq!(body.collect().await.unwrap().to_bytes(), "ok");
             server = served.await.unwrap().1;
@@ -273,7 +274,7 @@ fn an_unread_last_response_does_not_reset_the_connection() {
         spawn_local(task);
         let mut request = request("GET", "/");
         request.headers_mut().insert("connection", "close".try_into().unwrap());
-        drop(connection.send(request, None).await.ok().unwrap());
+        drop(connection.send(request, None, &drop).await.ok().unwrap());
         drop(connection);
         server.read_to_end(&mut Vec::new()).await.unwrap();
     });
@@ -285,12 +286,25 @@ fn a_post_is_not_written_after_a_close_that_the_runtime_has_not_seen() {
         run(async {
             let (mut connection, server) = connect(uses_hyper);
             let served = serve(server, OK.to_vec(), 1000);
-            connection.send(request("GET", "/"), None).await.ok().unwrap().collect().await.unwrap();
+            connection
+                .send(request("GET", "/"), None, &drop)
+                .await
+                .ok()
+                .unwrap()
+                .collect()
+                .await
+                .unwrap();
             let server = served.await.unwrap().1;
             // Unlike a close, this lets the write succeed, as over TCP.
             socket2::SockRef::from(&server).shutdown(std::net::Shutdown::Write).unwrap();
             assert!(
-                connection.send(request("POST", "/"), None).await.err().unwrap().unsent.is_some()
+                connection
+                    .send(request("POST", "/"), None, &drop)
+                    .await
+                    .err()
+                    .unwrap()
+                    .unsent
+                    .is_some()
             );
         });
     }
@@ -301,12 +315,27 @@ fn unrequested_bytes_close_an_idle_connection() {
     run(async {
         let (mut connection, server) = connect(false);
         let served = serve(server, OK.to_vec(), 1000);
-        connection.send(request("GET", "/"), None).await.ok().unwrap().collect().await.unwrap();
+        connection
+            .send(request("GET", "/"), None, &drop)
+            .await
+            .ok()
+            .unwrap()
+            .collect()
+            .await
+            .unwrap();
         let mut server = served.await.unwrap().1;
         server.write_all(OK).await.unwrap();
         assert_eq!(server.read(&mut [0]).await.unwrap_or(0), 0, "the proxy closes");
         assert!(connection.is_closed());
-        assert!(connection.send(request("POST", "/"), None).await.err().unwrap().unsent.is_some());
+        assert!(
+            connection
+                .send(request("POST", "/"), None, &drop)
+                .await
+                .err()
+                .unwrap()
+                .unsent
+                .is_some()
+        );
     });
 }
 
@@ -319,7 +348,14 @@ fn unrequested_bytes_answer_no_request_of_a_burst() {
         for _ in 0..1500 {
             let (mut connection, server) = connect(false);
             let served = serve(server, OK.to_vec(), 1000);
-            connection.send(request("GET", "/"), None).await.ok().unwrap().collect().await.unwrap();
+            connection
+                .send(request("GET", "/"), None, &drop)
+                .await
+                .ok()
+                .unwrap()
+                .collect()
+                .await
+                .unwrap();
             idle.push((connection, served.await.unwrap().1));
         }
         for (_, server) in &idle {
@@ -328,7 +364,13 @@ fn unrequested_bytes_answer_no_request_of_a_burst() {
         tokio::task::yield_now().await;
         for (connection, _) in idle.iter_mut().rev() {
             assert!(
-                connection.send(request("GET", "/"), None).await.err().unwrap().unsent.is_some()
+                connection
+                    .send(request("GET", "/"), None, &drop)
+                    .await
+                    .err()
+                    .unwrap()
+                    .unsent
+                    .is_some()
             );
         }
     });

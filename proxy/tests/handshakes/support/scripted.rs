@@ -27,6 +27,10 @@ impl ScriptedUpstream {
         Self { to, listener, reused: mpsc::unbounded_channel() }
     }
 
+    pub(crate) fn url(&self) -> String {
+        format!("http://{}", self.listener.local_addr().unwrap())
+    }
+
     /// Waits for the next request.
     pub(crate) async fn request(&mut self) -> Exchange {
         tokio::select! {

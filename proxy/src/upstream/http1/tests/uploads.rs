@@ -96,7 +96,7 @@ async fn upload(
     let stall = Duration::from_secs(1 << 24);
     (*request.body_mut(), _) = RequestBody::streaming(body, stall, u64::MAX, None);
     assert_eq!(connection.sends_directly(&request), !uses_hyper);
-    let response = match connection.send(request, None).await {
+    let response = match connection.send(request, None, &drop).await {
         Ok(response) => Ok(response.collect().await.unwrap().to_bytes()),
         Err(failure) => Err(failure.unsent.is_some() || failure.repeatable.is_some()),
     };

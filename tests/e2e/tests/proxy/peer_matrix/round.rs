@@ -76,7 +76,7 @@ impl Round<'_> {
     ) -> Request {
         static NEXT_ID: AtomicUsize = AtomicUsize::new(0);
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
-        let Transfer { kind, bytes, rate, delay_ms, spacing_ms, .. } = *transfer;
+        let Transfer { kind, bytes, rate, delay_ms, spacing_ms, hints, .. } = *transfer;
         let (action, extension) = match kind {
             Kind::Download => ("get", "bin"),
             Kind::Upload | Kind::Refused => ("post", "bin"),
@@ -98,6 +98,9 @@ impl Round<'_> {
         let delay = delay_ms + index * spacing_ms;
         let gate = format!("gate-{id}");
         let mut url = format!("{}/{path}?rate={rate}&delay={delay}", self.front.origin(port));
+        if hints > 0 {
+            url += &format!("&hints={hints}");
+        }
         if event.is_some() {
             url += &format!("&gate={gate}");
         }

@@ -138,6 +138,8 @@ pub(super) struct Transfer {
     /// The upstream's delay before it responds, and its increase from one stream to the next.
     pub(super) delay_ms: usize,
     pub(super) spacing_ms: usize,
+    /// The number of Early Hints that the upstream sends before that delay.
+    pub(super) hints: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq)]

@@ -53,8 +53,8 @@ fn target(target: &str) -> String {
 }
 
 fn ordinary() -> Rows {
-    let early = "nginx 1.22 treats the hints as the response; hyper cannot send them, \
-             so only the response arrives";
+    let early = "nginx 1.22 treats the hints as the response; so do many HTTP/1 clients, \
+             which therefore get only the response";
     vec![
         ("GET", get(""), ""),
         ("GET in HTTP/1.0", format!("GET / HTTP/1.0\r\n{HOST}\r\n"), ""),

@@ -23,7 +23,7 @@ async function* paced(chunks, rate, gate) {
 
 async function handle(request, response) {
   const url = new URL(request.url, "http://upstream");
-  const { delay, rate, gate, receipt } = Object.fromEntries(url.searchParams);
+  const { delay, rate, gate, receipt, hints } = Object.fromEntries(url.searchParams);
   const file = url.pathname.slice(1);
   response.setHeader("access-control-allow-origin", "*");
   response.setHeader("timing-allow-origin", "*");
@@ -31,6 +31,9 @@ async function handle(request, response) {
   if (file === "refuse") {
     response.statusCode = 413;
     return response.end("refused");
+  }
+  for (let index = 0; index < Number(hints ?? 0); index++) {
+    response.writeEarlyHints({ link: `</hint-${index}.css>; rel=preload; as=style` });
   }
   await sleep(Number(delay ?? 0));
   if (request.method === "POST") {

@@ -33,6 +33,11 @@ func handle(response http.ResponseWriter, request *http.Request) {
 	query := request.URL.Query()
 	delay, _ := strconv.Atoi(query.Get("delay"))
 	rate, _ := strconv.Atoi(query.Get("rate"))
+	hints, _ := strconv.Atoi(query.Get("hints"))
+	for ; hints > 0; hints-- {
+		response.Header().Set("Link", "</hint.css>; rel=preload; as=style")
+		response.WriteHeader(103)
+	}
 	time.Sleep(time.Duration(delay) * time.Millisecond)
 	if request.Method == "POST" {
 		digest := sha256.New()

@@ -1,0 +1,235 @@
+//! Early Hints from each kind of upstream connection to HTTP/2 and HTTP/3 clients.
+
+use std::future::poll_fn;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hsm_bench_clients::http3;
+use hsm_proxy::Config;
+use http::{Request, Response, StatusCode};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
+
+use crate::support::http::{Version, block_on};
+use crate::support::{Client, ScriptedUpstream, Signing, TestProxy, config};
+
+const A: &str = "a.example";
+const VERSIONS: [Version; 2] = [Version::Http2, Version::Http3];
+const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
+
+/// Upstream settings for the proxy's own HTTP/1 client, and for hyper's.
+const HTTP1_CLIENTS: [&str; 2] = ["", "keep-header-case = true"];
+
+/// Starts a proxy with these further lines for its upstream and for its site.
+fn proxy(to: &str, upstream: &str, site: &str) -> TestProxy {
+    let text = format!(
+        "[[upstream]]\nname = 'app'\nservers = ['{to}']\n{upstream}\n\
+         [[site]]\nhost = '{A}'\ncert = 'p256'\nto = 'app'\n{site}"
+    );
+    let mut config = Config { proxy: config(&[]).proxy, ..Config::parse(&text).unwrap() };
+    config.sites[0].cert = crate::support::config(&[&[A]]).sites.remove(0).cert;
+    config.proxy.workers = 1;
+    config.proxy.http3 = true;
+    config.timeouts.drain = Duration::ZERO;
+    TestProxy::start(config, Signing::Immediate)
+}
+
+fn hint(headers: &str) -> String {
+    format!("HTTP/1.1 103 Early Hints\r\n{headers}\r\n\r\n")
+}
+
+/// A GET on a connection of its own.
+enum Get {
+    Http2(h2::client::ResponseFuture),
+    Http3(Box<http3::Stream>, #[expect(dead_code, reason = "keeps it open")] http3::Connection),
+}
+
+impl Get {
+    async fn send(proxy: &TestProxy, version: Version, path: &str) -> Self {
+        let request = Request::get(format!("https://{A}{path}"));
+        if version == Version::Http3 {
+            let connection = Client::new(proxy).over_quic().connect(A).await.unwrap();
+            let mut stream = connection.begin(request).await.unwrap();
+            stream.finish().await.unwrap();
+            return Self::Http3(Box::new(stream), connection);
+        }
+        let io = Client::new(proxy).alpn(&["h2"]).connect_async(A).await;
+        let (mut sender, driver) = h2::client::handshake(io).await.unwrap();
+        tokio::spawn(driver);
+        Self::Http2(sender.send_request(request.body(()).unwrap(), true).unwrap().0)
+    }
+
+    /// Returns the next head: the headers of a hint, or the status of the final response.
+    async fn next(&mut self) -> String {
+        let head = match self {
+            Self::Http2(response) => match poll_fn(|cx| response.poll_informational(cx)).await {
+                Some(interim) => interim.unwrap(),
+                None => response.await.unwrap().map(drop),
+            },
+            Self::Http3(stream, _) => stream.recv_response().await.unwrap(),
+        };
+        if head.status() != StatusCode::EARLY_HINTS {
+            return head.status().as_str().to_owned();
+        }
+        let line =
+            |(name, value): (_, &http::HeaderValue)| format!("{name}: {}", value.to_str().unwrap());
+        head.headers().iter().map(line).collect::<Vec<_>>().join("; ")
+    }
+}
+
+#[test]
+fn a_hint_arrives_before_the_response_exists_and_has_only_its_two_headers() {
+    let headers = "Link: </a>\r\nSet-Cookie: a=b\r\nContent-Security-Policy: c\r\nLink: </b>";
+    block_on(async {
+        for settings in HTTP1_CLIENTS {
+            let mut upstream = ScriptedUpstream::start().await;
+            let proxy = proxy(&upstream.url(), settings, "");
+            for version in VERSIONS {
+                let mut get = Get::send(&proxy, version, "/").await;
+                let mut exchange = upstream.request().await;
+                exchange
+                    .send(&format!("HTTP/1.1 102 X\r\nLink: </c>\r\n\r\n{}", hint(headers)))
+                    .await;
+                assert_eq!(get.next().await, "link: </a>; link: </b>; content-security-policy: c");
+                exchange.send(&hint("Link: </d>")).await;
+                assert_eq!(get.next().await, "link: </d>");
+                exchange.send(&OK.replace("OK", "OK\r\nConnection: close")).await;
+                assert_eq!(get.next().await, "200");
+            }
+        }
+    });
+}
+
+#[test]
+fn an_http2_upstream_sends_hints_too() {
+    block_on(async {
+        for version in VERSIONS {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let proxy = proxy(&format!("h2c://{}", listener.local_addr().unwrap()), "", "");
+            let mut get = Get::send(&proxy, version, "/").await;
+            let stream = listener.accept().await.unwrap().0;
+            let mut server =
+                h2::server::Builder::new().handshake::<_, Bytes>(stream).await.unwrap();
+            let mut respond = server.accept().await.unwrap().unwrap().1;
+            tokio::spawn(async move { while server.accept().await.is_some() {} });
+            let hint = Response::builder().status(103).header("link", "</a>").header("a", "b");
+            respond.send_informational(hint.body(()).unwrap()).unwrap();
+            assert_eq!(get.next().await, "link: </a>");
+            respond.send_response(Response::new(()), true).unwrap();
+            assert_eq!(get.next().await, "200");
+        }
+    });
+}
+
+/// All requests share one upstream connection.
+#[test]
+fn hints_are_limited_and_never_reach_another_request_or_an_http1_client() {
+    let large = hint(&format!("Link: </a>\r\nContent-Security-Policy: {}", "a".repeat(8192)));
+    let many: String = (0..100).map(|index| hint(&format!("Link: </{index}>"))).collect();
+    let response = format!("{large}{many}{OK}");
+    block_on(async {
+        for settings in HTTP1_CLIENTS {
+            let mut upstream = ScriptedUpstream::start().await;
+            let proxy = proxy(&upstream.url(), settings, "");
+            for version in VERSIONS {
+                let mut get = Get::send(&proxy, version, "/").await;
+                upstream.answer(&response).await;
+                for expected in ["link: </0>", "link: </1>", "link: </2>", "link: </3>", "200"] {
+                    assert_eq!(get.next().await, expected, "{version:?} {settings}");
+                }
+
+                let mut http1 = Client::new(&proxy).connect_async(A).await;
+                let request = format!("GET / HTTP/1.1\r\nHost: {A}\r\nConnection: close\r\n\r\n");
+                http1.write_all(request.as_bytes()).await.unwrap();
+                upstream.answer(&response).await;
+                let mut received = String::new();
+                http1.read_to_string(&mut received).await.unwrap();
+                assert!(received.starts_with("HTTP/1.1 200"), "{received}");
+
+                let mut get = Get::send(&proxy, version, "/").await;
+                upstream.answer(OK).await;
+                assert_eq!(get.next().await, "200");
+            }
+        }
+    });
+}
+
+#[test]
+fn endless_hints_reset_no_timeout() {
+    block_on(async {
+        for settings in HTTP1_CLIENTS {
+            let mut upstream = ScriptedUpstream::start().await;
+            let proxy = proxy(&upstream.url(), settings, "upstream-response = '500ms'");
+            let mut get = Get::send(&proxy, Version::Http2, "/").await;
+            let mut stream = upstream.request().await.stream;
+            let hint = hint("Link: </a>");
+            while stream.write_all(hint.as_bytes()).await.is_ok() {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+            let mut head = get.next().await;
+            while head == "link: </a>" {
+                head = get.next().await;
+            }
+            assert_eq!(head, "504");
+        }
+    });
+}
+
+#[test]
+fn a_hint_prevents_no_retry() {
+    block_on(async {
+        for settings in HTTP1_CLIENTS {
+            let mut upstream = ScriptedUpstream::start().await;
+            let proxy = proxy(&upstream.url(), settings, "");
+            let mut first = Get::send(&proxy, Version::Http2, "/").await;
+            upstream.answer(OK).await;
+            assert_eq!(first.next().await, "200");
+
+            let mut get = Get::send(&proxy, Version::Http2, "/").await;
+            let mut exchange = upstream.request().await;
+            exchange.send(&hint("Link: </a>")).await;
+            assert_eq!(get.next().await, "link: </a>");
+            drop(exchange);
+            let (head, _) = tokio::join!(get.next(), upstream.answer(OK));
+            assert_eq!(head, "200");
+        }
+    });
+}
+
+#[test]
+fn the_rules_of_the_route_apply() {
+    block_on(async {
+        let mut upstream = ScriptedUpstream::start().await;
+        let to = upstream.url();
+        let route = |path, lines| format!("[[route]]\nsite = '{A}'\npath = '{path}'\n{lines}\n");
+        let routes = [
+            route("/app", "strip-prefix = true\nremove-headers = ['Content-Security-Policy']"),
+            route("/own", "add-headers = ['Content-Security-Policy: own', 'X-Other: a']"),
+            route("/none", "remove-headers = ['Link']"),
+        ];
+        let proxy = proxy(&to, "", &routes.concat());
+        let headers =
+            format!("Link: <{to}/a>; as=b, <//c.example/d>\r\nContent-Security-Policy: e");
+        let links = |prefix| format!("link: <https://{A}{prefix}/a>; as=b, <//c.example/d>");
+        for (path, expected) in [
+            ("/app/", links("/app")),
+            ("/own/", links("") + "; content-security-policy: own"),
+            ("/none/", "200".to_owned()),
+        ] {
+            let mut get = Get::send(&proxy, Version::Http2, path).await;
+            upstream.answer(&(hint(&headers) + OK)).await;
+            assert_eq!(get.next().await, expected, "{path}");
+        }
+    });
+}
+
+#[test]
+fn an_authentication_service_sends_no_hints() {
+    block_on(async {
+        let mut service = ScriptedUpstream::start().await;
+        let proxy = proxy("http://127.0.0.1:1", "", &format!("forward-auth = '{}'", service.url()));
+        let mut get = Get::send(&proxy, Version::Http2, "/").await;
+        service.answer(&(hint("Link: </a>") + &OK.replace("200", "403"))).await;
+        assert_eq!(get.next().await, "403");
+    });
+}
