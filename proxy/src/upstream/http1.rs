@@ -26,7 +26,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::BytesMut;
-use http::header::{TRANSFER_ENCODING, UPGRADE};
+use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper::client::conn::http1::{self, Builder, SendRequest};
 use hyper_util::rt::TokioIo;
@@ -38,6 +38,7 @@ use head::{Head, HeadReader};
 
 use super::body::UpstreamBody;
 use super::head::diagnose;
+use super::lease::UnknownLength;
 use super::no_response::NoResponse;
 use super::stream::{ExchangeTracker, Resettable, Stream};
 use crate::boxed;
@@ -227,8 +228,12 @@ impl Http1 {
             return Err(NoResponse::unsent(UpstreamError::Closed, request));
         };
         let tracker = self.shared.borrow().tracker.clone();
+        tracker.last_head().clear();
         match sender.try_send_request(*request).await {
-            Ok(response) => {
+            Ok(mut response) => {
+                if response.headers().contains_key(TRANSFER_ENCODING) {
+                    restore_content_length(&mut response, &tracker.last_head());
+                }
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                     tracker.end();
                 }
@@ -413,5 +418,19 @@ impl Shared {
             State::Direct(stream) => Ok(stream.inner()),
             _ => Err(UpstreamError::Closed),
         }
+    }
+}
+
+/// Restores the `Content-Length` that hyper removes beside `Transfer-Encoding`, from the first bytes
+/// of the response. A response with both has no certain end, so its connection must not be reused.
+fn restore_content_length<B>(response: &mut Response<B>, received: &[u8]) {
+    // With HEAD, the reader does not judge the framing.
+    let parsed = HeadReader::new(&Method::HEAD).push(received, &mut None, &mut Vec::new());
+    let Ok(Some((head, _))) = parsed else {
+        response.extensions_mut().insert(UnknownLength);
+        return;
+    };
+    for length in head.response.headers().get_all(CONTENT_LENGTH) {
+        response.headers_mut().append(CONTENT_LENGTH, length.clone());
     }
 }

@@ -189,6 +189,10 @@ pub(crate) enum Interruption<'a> {
     Closed(&'a UpstreamError),
 }
 
+/// Marks a response that may have had a `Content-Length` beside its `Transfer-Encoding`.
+#[derive(Clone)]
+pub(super) struct UnknownLength;
+
 /// Whether an HTTP/1 response has only one possible end (RFC 9112, section 6.3). If the server
 /// meant another, its remaining bytes would be read as the response to the next request.
 fn has_certain_end(response: &Response<impl Body>) -> bool {
@@ -198,6 +202,9 @@ fn has_certain_end(response: &Response<impl Body>) -> bool {
         return !headers.contains_key(TRANSFER_ENCODING)
             && headers.get_all(CONTENT_LENGTH).iter().all(|length| length == "0");
     }
+    if response.body().size_hint().exact().is_some() {
+        return true;
+    }
     // A length is ignored if there is also a transfer coding.
-    response.body().size_hint().exact().is_some() || !headers.contains_key(CONTENT_LENGTH)
+    !headers.contains_key(CONTENT_LENGTH) && response.extensions().get::<UnknownLength>().is_none()
 }

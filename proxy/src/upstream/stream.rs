@@ -4,7 +4,7 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -176,7 +176,7 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// How many bytes of each response are kept, to explain what is wrong if it is not HTTP.
+/// How many bytes of each response are kept. They show what hyper omits from a head or an error.
 const MAX_CAPTURED_HEAD: usize = 4096;
 
 /// A stream that is reset if it is dropped while [`ExchangeTracker`] shows an exchange in progress.
@@ -187,10 +187,8 @@ const MAX_CAPTURED_HEAD: usize = 4096;
 pub(crate) struct Resettable {
     stream: Stream,
     tracker: ExchangeTracker,
-    /// The number of the exchange that `head` belongs to.
+    /// The number of the exchange that `pace` belongs to.
     exchange: u32,
-    /// The first bytes of the response.
-    head: Vec<u8>,
     /// The number of the last exchange for which any bytes were written.
     written: u32,
     /// Whether the server has closed while its request was still being written.
@@ -208,7 +206,7 @@ struct Shared {
     is_busy: AtomicBool,
     /// The number of the current exchange.
     exchange: AtomicU32,
-    /// The first bytes of the last response. Empty while the stream is open.
+    /// The first bytes that were read since the last request through hyper.
     last_head: Mutex<Vec<u8>>,
     send_queue: Arc<SendQueue>,
 }
@@ -229,9 +227,9 @@ impl ExchangeTracker {
         &self.0.send_queue
     }
 
-    /// Takes the beginning of the last response after the stream was closed.
-    pub(super) fn last_head(&self) -> Vec<u8> {
-        std::mem::take(&mut *self.0.last_head.lock().unwrap_or_else(PoisonError::into_inner))
+    /// Returns the first bytes of the response. They must be cleared before each request.
+    pub(super) fn last_head(&self) -> MutexGuard<'_, Vec<u8>> {
+        self.0.last_head.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -242,7 +240,6 @@ impl Resettable {
             stream,
             tracker,
             exchange: 0,
-            head: Vec::new(),
             written: u32::MAX,
             is_write_closed: false,
             pace: Pace::default(),
@@ -295,11 +292,11 @@ impl Resettable {
         let exchange = self.tracker.0.exchange.load(Relaxed);
         if self.exchange != exchange {
             self.exchange = exchange;
-            self.head.clear();
             self.pace = Pace::default();
         }
-        let remaining = MAX_CAPTURED_HEAD - self.head.len();
-        self.head.extend_from_slice(&read[..read.len().min(remaining)]);
+        let mut head = self.tracker.last_head();
+        let remaining = MAX_CAPTURED_HEAD - head.len();
+        head.extend_from_slice(&read[..read.len().min(remaining)]);
     }
 }
 
@@ -313,10 +310,6 @@ impl Drop for Resettable {
         if self.tracker.0.is_busy.load(Relaxed) {
             self.stream.reset_when_closed();
         }
-        // Discards the head of an earlier exchange.
-        self.capture_head(&[]);
-        *self.tracker.0.last_head.lock().unwrap_or_else(PoisonError::into_inner) =
-            std::mem::take(&mut self.head);
     }
 }
 

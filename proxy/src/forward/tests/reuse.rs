@@ -16,7 +16,7 @@ const DOUBTFUL: [&str; 5] = [
 ];
 
 /// Requests for the direct client, and for hyper's.
-const REQUESTS: [&str; 2] = ["GET /", "POST /\nContent-Length: 1\n\nx"];
+const REQUESTS: [&str; 2] = ["GET /", "POST /\nTransfer-Encoding: chunked\n\n1\nx\n0"];
 
 /// A server that answers the first request of each connection, and any further one with [`STRAY`].
 async fn server(response: &'static str) -> SocketAddr {
@@ -51,6 +51,19 @@ fn an_upstream_connection_is_reused_only_after_a_certain_end() {
                 let statuses = two_statuses(&proxy, request).await;
                 assert_eq!(statuses, [first, second], "{request}: {response}");
             }
+        }
+    });
+}
+
+/// The proxy keeps only the start of a head that hyper reads.
+#[test]
+fn a_length_late_in_a_long_head_prevents_reuse_too() {
+    let padding = format!("200 OK\r\nX-Padding: {}", "a".repeat(5000));
+    let response = DOUBTFUL[0].replace("200 OK", &padding).leak();
+    on_worker(async {
+        for request in REQUESTS {
+            let proxy = Proxy::to(server(response).await);
+            assert_eq!(two_statuses(&proxy, request).await, [200, 200], "{request}");
         }
     });
 }

@@ -4,7 +4,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use http::header::CONNECTION;
+use http::header::{CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING};
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
 use http_body_util::{BodyExt, Empty};
 use hyper::client::conn::http1::Builder;
@@ -55,6 +55,10 @@ enum Parsed {
 impl Message {
     fn new(response: Response<()>, body: Vec<u8>, trailers: Option<HeaderMap>) -> Self {
         let (mut head, ()) = response.into_parts();
+        // Only hyper removes a length beside a transfer coding.
+        if head.headers.contains_key(TRANSFER_ENCODING) {
+            head.headers.remove(CONTENT_LENGTH);
+        }
         // Only hyper keeps a redundant `Connection: keep-alive`.
         let headers = (head.headers.iter())
             .filter(|(name, value)| **name != CONNECTION || **value != "keep-alive")
