@@ -5,6 +5,7 @@
 
 mod browser;
 mod content;
+mod hinting;
 mod link;
 mod table;
 
@@ -20,10 +21,11 @@ use serde_json::{Map, json};
 use super::cores::{Cores, version_of};
 use super::peers::{Kind, Peer, Settings, Testbed};
 use super::results::{now, write_json};
-use super::{Bench, machine, select, upstream};
+use super::upstream::{self, Upstream};
+use super::{Bench, machine, select};
 use browser::{Browser, Lane};
-use content::{DOWNLOAD, PAGES, Page, WARM_UP};
-use link::{LINKS, Link, MEDIUM, PROTOCOLS, Protocol, TYPICAL};
+use content::{DOWNLOAD, HINTS, PAGES, Page, WARM_UP};
+use link::{LINKS, Link, MEDIUM, PROTOCOLS, Protocol, SLOW, TYPICAL};
 use table::Table;
 use xtask::cargo::Workspace;
 use xtask::error::Error;
@@ -77,7 +79,21 @@ pub(super) fn run(
     let host = Host::boot(&network, 1, directory.path());
     host.enter_network();
     let testbed = Testbed::new(programs, cores)?;
-    let peers = start_servers(bench, &testbed, &host, workspace)?;
+    let settings = Settings { ip: host.address(), http3: true, ..testbed.settings() };
+    let root = upstream::root(settings.scratch);
+    content::create(&root)?;
+    let servers: Vec<_> = selected(&SERVERS, |it| it.0, names).copied().collect();
+    let peers = start_servers(bench, &servers, &settings, workspace)?;
+    let upstream = &Upstream::at(hinting::start(&root)?);
+    let mut hinting_peers = Vec::new();
+    if cases(names).any(|it| it.0.name == HINTS.name) {
+        // Files have no hints, and nginx before 1.29 mistakes one for the response.
+        let mut servers = servers.clone();
+        servers.retain(|it| !matches!(it.1, Server::Files | Server::Nginx));
+        let scratch = &tempfile::tempdir_in(settings.scratch)?.keep();
+        let settings = Settings { scratch, upstream, ..settings.clone() };
+        hinting_peers = start_servers(bench, &servers, &settings, workspace)?;
+    }
     let certificates = testbed.settings().certificates;
     let mut tables = Vec::new();
     let mut host_numbers = 2..;
@@ -86,10 +102,13 @@ pub(super) fn run(
             !protocol.is_quic() || !matches!(peer.kind(), Kind::Nginx | Kind::Haproxy)
         };
         let peers: Vec<_> = peers.iter().filter(|(_, peer)| has_protocol(peer)).collect();
+        let hinting_peers: Vec<_> = hinting_peers.iter().filter(|it| has_protocol(&it.1)).collect();
         // Over TCP, a download measures only the kernel.
         let has_download = protocol.is_quic() || names.iter().any(|name| name == DOWNLOAD.name);
         let cases = cases(names).filter(|it| has_download || it.0.name != DOWNLOAD.name);
-        let (fast, slow): (Vec<_>, Vec<_>) = cases.partition(|it| it.1.name == TYPICAL.name);
+        let (hinted, others): (Vec<_>, Vec<_>) = cases.partition(|it| it.0.name == HINTS.name);
+        let (fast, slow): (Vec<_>, Vec<_>) =
+            others.into_iter().partition(|it| it.1.name == TYPICAL.name);
         let max_lanes = bench.concurrency.unwrap_or(protocol.lanes).min(MAX_LANES);
         let loads = slow.len() * peers.len() * usize::from(bench.rounds);
         let mut lanes = Vec::new();
@@ -106,6 +125,10 @@ pub(super) fn run(
         for (cases, count) in [(slow, count), (fast, 1)] {
             tables.extend(measure(&cases, protocol, &peers, bench.rounds, &mut lanes[..count])?);
         }
+        for (_, peer) in &hinting_peers {
+            lanes[0].load(&WARM_UP, &TYPICAL, peer)?;
+        }
+        tables.extend(measure(&hinted, protocol, &hinting_peers, bench.rounds, &mut lanes[..1])?);
         Ok(())
     });
     let versions = peers.iter().map(|(name, peer)| ((*name).to_owned(), peer.version().into()));
@@ -122,33 +145,31 @@ pub(super) fn run(
 
 fn start_servers(
     bench: &Bench,
-    testbed: &Testbed<'_>,
-    host: &Host,
+    servers: &[(&'static str, Server)],
+    settings: &Settings<'_>,
     workspace: &Workspace,
 ) -> Result<Vec<(&'static str, Peer)>, Error> {
-    let settings = || Settings { ip: host.address(), http3: true, ..testbed.settings() };
-    let root = upstream::root(settings().scratch);
-    content::create(&root)?;
     let mut peers = Vec::new();
-    for &(name, server) in selected(&SERVERS, |it| it.0, &bench.scenario) {
+    for &(name, server) in servers {
         let peer = match server {
-            Server::Ours => Peer::ours(&settings())?,
+            Server::Ours => Peer::ours(settings)?,
             Server::Files => {
-                let scratch = &tempfile::tempdir_in(settings().scratch)?.keep();
-                Peer::ours(&Settings { scratch, files: Some(&root), ..settings() })?
+                let root = upstream::root(settings.scratch);
+                let scratch = &tempfile::tempdir_in(settings.scratch)?.keep();
+                Peer::ours(&Settings { scratch, files: Some(&root), ..settings.clone() })?
             }
-            Server::Nginx => Peer::nginx(&settings())?,
-            Server::Haproxy => Peer::haproxy(&settings(), bench.haproxy.as_deref())?,
+            Server::Nginx => Peer::nginx(settings)?,
+            Server::Haproxy => Peer::haproxy(settings, bench.haproxy.as_deref())?,
             Server::Caddy => {
                 let of_tests = Some(workspace.target().join("caddy/bin/caddy"));
                 let program = of_tests.filter(|path| path.exists()).or_else(|| find("caddy"));
-                Peer::caddy(&settings(), &program.ok_or(Error::MissingTool("caddy"))?)?
+                Peer::caddy(settings, &program.ok_or(Error::MissingTool("caddy"))?)?
             }
         };
         peers.push((name, peer));
     }
     if let Some(programs) = &bench.baseline {
-        peers.push(("baseline", Peer::baseline(&settings(), programs)?));
+        peers.push(("baseline", Peer::baseline(settings, programs)?));
     }
     Ok(peers)
 }
@@ -156,7 +177,13 @@ fn start_servers(
 /// Returns the selected pages, each with its links.
 fn cases(names: &[String]) -> impl Iterator<Item = (&'static Page, &'static Link)> {
     selected(&PAGES, |it| it.name, names).flat_map(|page| {
-        let links: &[Link] = if page.has_late_requests() { &[MEDIUM] } else { &LINKS };
+        let links: &[Link] = if page.has_late_requests() {
+            &[MEDIUM]
+        } else if page.name == HINTS.name {
+            &[SLOW]
+        } else {
+            &LINKS
+        };
         selected(links, |it| it.name, names).map(move |link| (page, link))
     })
 }

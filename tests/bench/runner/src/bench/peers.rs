@@ -151,6 +151,7 @@ impl<'a> Testbed<'a> {
 }
 
 /// The settings with which a server is started.
+#[derive(Clone)]
 pub(crate) struct Settings<'a> {
     pub(crate) programs: &'a Path,
     pub(crate) scratch: &'a Path,

@@ -161,7 +161,7 @@ impl<'a> Lane<'a> {
         self.link.set_shape(link.shape);
         self.route_to(peer);
         self.port += 1;
-        let url = format!("https://localhost:{}/page/{}/index.html", self.port, page.name);
+        let url = format!("https://localhost:{}{}", self.port, page.path("index.html"));
         let head = "HTTP/1.1 200 OK\r\nAccess-Control-Allow-Origin: *\r\nConnection: close";
         write!(self.waiting, "{head}\r\nContent-Length: {}\r\n\r\n{url}", url.len())?;
         let (waiting, report) = Report::receive(&self.listener)

@@ -13,7 +13,7 @@ use Resource::{
 };
 use xtask::error::Error;
 
-pub(super) const PAGES: [Page; 6] = [
+pub(super) const PAGES: [Page; 7] = [
     Page {
         name: "article",
         resources: &[
@@ -43,7 +43,14 @@ pub(super) const PAGES: [Page; 6] = [
         resources: &[(LongVideo, 1, 30_000_000), (LazyImage, 3, 20_000), (ApiCall, 1, 20_000)],
     },
     DOWNLOAD,
+    HINTS,
 ];
+
+/// Its upstream announces the resources that block the first paint.
+pub(super) const HINTS: Page = Page {
+    name: "hints",
+    resources: &[(Stylesheet, 1, 50_000), (HeadScript, 1, 30_000), (Image, 2, 30_000)],
+};
 
 pub(super) const DOWNLOAD: Page = Page { name: "download", resources: &[(Download, 1, 2_000_000)] };
 
@@ -114,6 +121,25 @@ impl Page {
         };
         let events = self.resources.iter().filter_map(|(kind, ..)| kind.blocks());
         events.map(|event| (event, limit(event).round())).collect()
+    }
+
+    /// Returns the path in the URL of one of its files.
+    pub(super) fn path(&self, file: &str) -> String {
+        format!("/page/{}/{file}", self.name)
+    }
+
+    /// Returns the `Link` header that preloads what the first paint needs.
+    pub(super) fn preloads(&self) -> String {
+        let mut links = Vec::new();
+        for (kind, name, _) in self.files() {
+            let destination = match kind {
+                Stylesheet => "style",
+                HeadScript => "script",
+                _ => continue,
+            };
+            links.push(format!("<{}>; rel=preload; as={destination}", self.path(&name)));
+        }
+        links.join(", ")
     }
 
     fn html(&self) -> String {

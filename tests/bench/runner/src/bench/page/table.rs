@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use super::content::{Event, Page, Times};
+use super::content::{Event, HINTS, Page, Times};
 use super::link::{Link, Protocol, SLOW};
 use crate::bench::goal::Goal;
 use crate::bench::peers::Kind;
@@ -58,7 +58,10 @@ impl Table {
             let bounds = match event {
                 Event::Urgent => vec![("best peer", best(PEERS))],
                 Event::Lazy => vec![("1.25 × best peer", best(PEERS).map(|it| 1.25 * it))],
-                _ if self.link != SLOW.name => Vec::new(),
+                Event::FirstPaint if self.page == HINTS.name => {
+                    vec![("1.05 × best peer", best(PEERS).map(|it| 1.05 * it))]
+                }
+                _ if self.page == HINTS.name || self.link != SLOW.name => Vec::new(),
                 Event::Total => {
                     vec![("1.05 × baseline", best(&[Kind::Baseline]).map(|it| 1.05 * it))]
                 }
