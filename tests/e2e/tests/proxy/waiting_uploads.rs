@@ -13,7 +13,7 @@ use bytes::Bytes;
 use hsm_bench_clients::http3;
 use hsm_e2e::front::{configuration, with_time_to_log_in};
 use hsm_e2e::{ProxyProcess, Stack, address, memory, tool};
-use http::Request;
+use http::{Request, Response};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
@@ -52,8 +52,16 @@ enum Protocol {
 }
 
 #[derive(Clone, Copy, Debug)]
+enum Upstream {
+    Http1,
+    /// The proxy keeps the start of each body, in case the upstream refuses its stream.
+    Http2,
+}
+
+#[derive(Clone, Copy, Debug)]
 struct Load {
     protocol: Protocol,
+    upstream: Upstream,
     connections: usize,
     streams: usize,
     /// The length of each upload, in chunks.
@@ -76,9 +84,15 @@ enum PageFrom {
 fn uploads_beyond_the_budget_complete_one_at_a_time_and_block_no_page() {
     let stack = Stack::start();
     for protocol in [Protocol::Http2, Protocol::Http3] {
-        let page_from = PageFrom::SameConnection;
-        let load =
-            Load { protocol, connections: 2, streams: 40, chunks: 95, readers: 1, page_from };
+        let load = Load {
+            protocol,
+            upstream: Upstream::Http1,
+            connections: 2,
+            streams: 40,
+            chunks: 95,
+            readers: 1,
+            page_from: PageFrom::SameConnection,
+        };
         let (before, peak) = run(&stack, load);
         assert!(peak - before < 48, "{load:?}: from {before} to {peak} MiB");
     }
@@ -91,10 +105,21 @@ fn a_thousand_waiting_uploads_take_less_than_half_of_the_memory() {
     let stack = Stack::start();
     let mut peaks = Vec::new();
     for protocol in [Protocol::Http2, Protocol::Http3] {
-        for (connections, streams) in [(10, 100), (100, 10), (1000, 1)] {
-            let page_from = PageFrom::NewConnection;
-            let load =
-                Load { protocol, connections, streams, chunks: 188, readers: 1000, page_from };
+        for (upstream, connections, streams) in [
+            (Upstream::Http1, 10, 100),
+            (Upstream::Http2, 10, 100),
+            (Upstream::Http1, 100, 10),
+            (Upstream::Http1, 1000, 1),
+        ] {
+            let load = Load {
+                protocol,
+                upstream,
+                connections,
+                streams,
+                chunks: 188,
+                readers: 1000,
+                page_from: PageFrom::NewConnection,
+            };
             // Connections need memory of their own, which the manual states.
             let limit = if connections == 1000 { MEMORY_LIMIT_MIB } else { MEMORY_LIMIT_MIB / 2 };
             peaks.push((run(&stack, load).1, limit));
@@ -114,9 +139,14 @@ fn run(stack: &Stack, load: Load) -> (u64, u64) {
     });
     let listener = listener.unwrap();
     let directory = tempfile::tempdir_in("/var/tmp").unwrap();
-    let mut proxy = start_proxy(stack, directory.path(), listener.local_addr().unwrap());
+    let scheme = match load.upstream {
+        Upstream::Http1 => "http",
+        Upstream::Http2 => "h2c",
+    };
+    let to = format!("{scheme}://{}", listener.local_addr().unwrap());
+    let mut proxy = start_proxy(stack, directory.path(), &to);
     let pid = proxy.program().pid().as_raw_pid();
-    runtime.spawn(serve(listener, Arc::clone(&readers)));
+    runtime.spawn(serve(listener, load.upstream, Arc::clone(&readers)));
     proxy.get(stack, &tool::require("curl"));
     let before = memory::resident_kib(pid) >> 10;
 
@@ -155,7 +185,7 @@ fn run(stack: &Stack, load: Load) -> (u64, u64) {
 }
 
 /// Starts a proxy with four workers. It reads a memory limit, which the kernel does not enforce.
-fn start_proxy(stack: &Stack, directory: &Path, upstream: SocketAddr) -> ProxyProcess {
+fn start_proxy(stack: &Stack, directory: &Path, to: &str) -> ProxyProcess {
     tool::require_privileged();
     let script = format!(
         "cd /sys/fs && mount -t tmpfs none cgroup && mkdir cgroup/memory && \
@@ -165,8 +195,7 @@ fn start_proxy(stack: &Stack, directory: &Path, upstream: SocketAddr) -> ProxyPr
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-c", &script, "sh"]).arg(matrix::programs().join("hsm-proxy"));
     let [address] = address::free();
-    let to = format!("http://{upstream}");
-    let text = configuration(stack, &directory.join("localhost.pem"), address, &to);
+    let text = configuration(stack, &directory.join("localhost.pem"), address, to);
     let settings =
         format!("workers = 4\nhttp3 = true\n[limits]\nbuffer-dir = {directory:?}\n[hsm]");
     let text = with_time_to_log_in(&text.replace("[hsm]", &settings));
@@ -174,11 +203,46 @@ fn start_proxy(stack: &Stack, directory: &Path, upstream: SocketAddr) -> ProxyPr
 }
 
 /// Answers each GET at once. Reading an upload takes one of the `readers`.
-async fn serve(listener: TcpListener, readers: Arc<Semaphore>) {
+async fn serve(listener: TcpListener, upstream: Upstream, readers: Arc<Semaphore>) {
     loop {
         let stream = listener.accept().await.unwrap().0;
-        tokio::spawn(answer(BufReader::new(stream), Arc::clone(&readers)));
+        let readers = Arc::clone(&readers);
+        match upstream {
+            Upstream::Http1 => tokio::spawn(answer(BufReader::new(stream), readers)),
+            Upstream::Http2 => tokio::spawn(serve_http2(stream, readers)),
+        };
     }
+}
+
+/// Serves a connection with the windows and the stream limit of Go's server.
+async fn serve_http2(stream: TcpStream, readers: Arc<Semaphore>) -> Result<()> {
+    stream.set_nodelay(true)?;
+    let mut builder = h2::server::Builder::new();
+    builder.initial_window_size(1 << 20).initial_connection_window_size(1 << 20);
+    let mut connection = builder.max_concurrent_streams(250).handshake(stream).await?;
+    while let Some((request, respond)) = connection.accept().await.transpose()? {
+        tokio::spawn(answer_http2(request.into_body(), respond, Arc::clone(&readers)));
+    }
+    Ok(())
+}
+
+async fn answer_http2(
+    mut body: h2::RecvStream,
+    mut respond: h2::server::SendResponse<Bytes>,
+    readers: Arc<Semaphore>,
+) -> Result<()> {
+    if !body.is_end_stream() {
+        let _reader = readers.acquire().await?;
+        let expected = CHUNK.repeat(3);
+        let mut offset = 0;
+        while let Some(data) = body.data().await.transpose()? {
+            assert!(expected[offset..].starts_with(&data), "an upload is damaged");
+            offset = (offset + data.len()) % CHUNK.len();
+            body.flow_control().release_capacity(data.len())?;
+        }
+    }
+    respond.send_response(Response::new(()), true)?;
+    Ok(())
 }
 
 async fn answer(mut stream: BufReader<TcpStream>, readers: Arc<Semaphore>) -> Result<()> {
