@@ -7,7 +7,7 @@ pub use crate::fuzz_target::Target;
 pub use crate::peers::postgres::fuzz::POSTGRES;
 pub use crate::peers::proxy_protocol::fuzz::PROXY_HEADER;
 pub use crate::sites::routes::fuzz::PATH;
-pub use crate::tls::handshake::QUIC_PADDING;
+pub use crate::tls::handshake::{CLIENT_HELLO, QUIC_PADDING};
 pub use crate::upstream::{UPSTREAM_FRAMES, UPSTREAM_RESPONSE};
 
 /// The input is a configuration file. It is ignored if it could include other files.
@@ -81,6 +81,11 @@ mod tests {
     #[test]
     fn http3() {
         mutate(&HTTP3);
+    }
+
+    #[test]
+    fn client_hello() {
+        mutate(&CLIENT_HELLO);
     }
 
     #[test]

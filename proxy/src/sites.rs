@@ -73,6 +73,8 @@ pub struct Sites {
     pub(crate) load_balancers: LoadBalancers,
     /// Whether clients are restricted to the algorithms of CNSA 2.0.
     pub(crate) is_cnsa2: bool,
+    /// Whether a setting names `$ssl_ja4`, so that handshakes must compute it.
+    pub(crate) needs_ja4: bool,
     /// The HTTP/3 advertisement of all sites.
     pub(crate) alt_svc: AltSvc,
     /// Counts the configuration in the metrics for as long as its sites are in memory.

@@ -325,6 +325,21 @@ impl Config {
         warnings::warnings(self)
     }
 
+    /// Whether a setting names this variable, which must not be `$uri` or a capture.
+    #[doc(hidden)]
+    pub fn uses_variable(&self, variable: &Variable) -> bool {
+        let is_in = |template: &Template| template.variables().any(|it| it == variable);
+        let is_in_site = |settings: &SiteSettings| {
+            dropped_headers::templates(settings).iter().any(|(_, template)| is_in(template))
+        };
+        if self.log.fields.iter().any(|field| is_in(&field.value)) {
+            return true;
+        }
+        self.sites_with_routes().any(|(site, rules)| {
+            is_in_site(site) || rules.iter().any(|rule| is_in_site(&rule.apply(site)))
+        })
+    }
+
     /// Whether there is no site, no passthrough and no controller.
     #[doc(hidden)]
     pub fn serves_nothing(&self) -> bool {

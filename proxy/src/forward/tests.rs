@@ -127,6 +127,7 @@ pub(crate) fn connection_from(remote: &str, protocol: Protocol) -> ClientConnect
             signed_by: None,
         },
         identity: None,
+        ja4: None,
         signature: None,
         handshake_span: None,
         is_forwarded_https: false,

@@ -18,7 +18,7 @@ use crate::certs::ocsp::Staple;
 use crate::certs::selection::Certificates;
 use crate::certs::served::SiteCertificates;
 use crate::challenges::Challenges;
-use crate::config::{Config, LogSettings, RouteRule, SiteSettings};
+use crate::config::{Config, LogSettings, RouteRule, SiteSettings, Variable};
 use crate::file_loader::{Effect, FileLoader, FileProblem, LAST_GOOD_NOTE};
 use crate::finding::{Finding, Kind};
 use crate::http::alt_svc::AltSvc;
@@ -232,6 +232,7 @@ impl SharedResources {
         sites.alt_svc = AltSvc::from_settings(&config.proxy);
         sites.generation_guard = Some(GenerationGuard::new(&self.metrics));
         sites.is_cnsa2 = config.is_cnsa2;
+        sites.needs_ja4 = config.uses_variable(&Variable::SslJa4);
         Ok((Arc::new(sites), staples))
     }
 

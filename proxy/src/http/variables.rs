@@ -147,6 +147,7 @@ impl<'a> RequestInfo<'a> {
             Variable::Https => "",
             Variable::SslProtocol => connection.handshake.version,
             Variable::SslCipher => connection.handshake.cipher_suite,
+            Variable::SslJa4 => connection.ja4.as_deref().unwrap_or_default(),
             Variable::SslServerName => connection.sni.as_deref().unwrap_or_default(),
             Variable::SslClientVerify => certificate(VERIFIED).unwrap_or("NONE"),
             Variable::SslClientSubject => certificate(SUBJECT).unwrap_or_default(),

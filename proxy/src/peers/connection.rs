@@ -27,6 +27,8 @@ pub struct ClientConnection {
     pub identity: Option<ClientIdentity>,
     /// The address that the listening socket is bound to, which selects the table of sites.
     pub(crate) listener: SocketAddr,
+    /// The JA4 fingerprint, if the configuration named `$ssl_ja4` at the time of the handshake.
+    pub(crate) ja4: Option<Arc<str>>,
     /// The scheme with which the site's key signed the handshake; `None` if it signed nothing.
     pub(crate) signature: Option<SignatureScheme>,
     /// The handshake's trace span, if it was exported.
@@ -65,6 +67,7 @@ impl ClientConnection {
             sni: None,
             handshake,
             identity: None,
+            ja4: None,
             signature: None,
             handshake_span: None,
             is_forwarded_https: false,

@@ -1,10 +1,12 @@
 //! One TLS handshake, from the client's first byte to a stream.
 
 mod alert;
+mod client_hello;
 mod error;
 mod established;
 mod failure_log;
 mod handshake_io;
+mod ja4;
 mod offered_tickets;
 mod quic;
 mod reject;
@@ -29,6 +31,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub use client_hello::fuzz::CLIENT_HELLO;
 pub(crate) use error::HandshakeError;
 pub(crate) use failure_log::FailureLog;
 pub(crate) use handshake_io::HandshakeIo;
@@ -195,8 +199,12 @@ impl Handshaker {
             Err((refusal, error)) => return Err(refuse(&mut start.io, refusal, error).await),
         };
         let info = HandshakeInfo { sni, signature };
+        let mut ja4 = None;
         let (resumes, is_tls12) = {
             let records = start.io.take_first_bytes();
+            if tls.sites.needs_ja4 {
+                ja4 = ja4::fingerprint(&records, TransportKind::Tcp);
+            }
             let is_tls12 = selection.site.certificates.prefers_ml_dsa() && lacks_tls13(&records);
             (will_resume(&records, &selection.config, name.as_deref()), is_tls12)
         };
@@ -223,7 +231,7 @@ impl Handshaker {
             boxed_output(&mut *accept).await
         });
         match self.in_fibers(handshake, &progress, limits.timer).await? {
-            Ok(stream) => establish(stream, info.sni, site, &progress).await,
+            Ok(stream) => establish(stream, info.sni, ja4, site, &progress).await,
             Err((error, handshake_io)) => {
                 Err(Box::pin(abort(error, handshake_io, &progress, site)).await)
             }

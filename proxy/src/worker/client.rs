@@ -269,6 +269,7 @@ impl Worker {
             sni: established.sni,
             handshake: established.handshake,
             identity: established.identity,
+            ja4: established.ja4,
             signature: None,
             handshake_span: None,
             is_forwarded_https: false,

@@ -248,7 +248,7 @@ impl Worker {
                 || self.pressure_with(max.saturating_sub(self.quic.handshakes.get()), max);
             timer.limit(handshake, generation.timeouts.handshake, pressure).await
         };
-        let EstablishedQuic { transport, handshake, identity } = handshake
+        let EstablishedQuic { transport, handshake, identity, ja4 } = handshake
             .unwrap_or_else(|expired| Err(expired.into()))
             .inspect_err(|error| self.record_failed(serving, &info, accepted, endpoints, error))
             .ok()?;
@@ -257,6 +257,7 @@ impl Worker {
             sni: info.sni.clone(),
             handshake,
             identity,
+            ja4,
             listener,
             ..ClientConnection::plain(endpoints.client, endpoints.server)
         };

@@ -16,6 +16,7 @@ mod client_certificates;
 mod client_limits;
 mod early_hints;
 mod failures;
+mod fingerprint;
 mod flow_control;
 mod http2;
 mod http2_attacks;

@@ -48,8 +48,8 @@ pub(super) fn warnings(
     warnings
 }
 
-/// Returns all settings that may contain `$http_NAME`, each with its key.
-fn templates(settings: &SiteSettings) -> Vec<(&'static str, Template)> {
+/// Returns all settings that may contain any variable, each with its key.
+pub(super) fn templates(settings: &SiteSettings) -> Vec<(&'static str, Template)> {
     let headers = [
         ("add-headers", &settings.add_headers),
         ("append-headers", &settings.append_headers),

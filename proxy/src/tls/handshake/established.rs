@@ -22,6 +22,7 @@ pub(crate) struct Established<IO> {
     /// Boxed, since each future that it is moved through would otherwise reserve space for a copy.
     pub(crate) stream: Box<TlsStream<HandshakeIo<IO>>>,
     pub(crate) sni: Option<Arc<str>>,
+    pub(crate) ja4: Option<Arc<str>>,
     pub(crate) protocol: Protocol,
     pub(crate) handshake: Handshake,
     pub(crate) identity: Option<ClientIdentity>,
@@ -34,6 +35,7 @@ pub(crate) struct Established<IO> {
 pub(super) async fn establish(
     mut stream: Box<TlsStream<HandshakeIo<Socket>>>,
     sni: Option<Arc<str>>,
+    ja4: Option<Arc<str>>,
     site: &Arc<Site>,
     progress: &InProgress,
 ) -> Result<Accepted<Socket>, HandshakeError> {
@@ -69,6 +71,7 @@ pub(super) async fn establish(
     Ok(Accepted::Client(Box::new(Established {
         stream,
         sni,
+        ja4,
         protocol,
         handshake,
         identity,

@@ -3,6 +3,8 @@
 
 use rustls::pki_types::CertificateDer;
 
+use super::client_hello::{Fields, defragment, take, vector};
+
 /// Maximum number of tickets to examine. Browsers offer one.
 const MAX_TICKETS: usize = 8;
 
@@ -15,14 +17,6 @@ pub(super) fn offered_tickets(records: &[u8]) -> Vec<Vec<u8>> {
 /// Whether the ClientHello in these TLS records is well-formed and does not offer TLS 1.3.
 pub(super) fn lacks_tls13(records: &[u8]) -> bool {
     has_tls13(&defragment(records)) == Some(false)
-}
-
-fn defragment(mut records: &[u8]) -> Vec<u8> {
-    let mut message = Vec::with_capacity(records.len());
-    while let Some(fragment) = record(&mut records) {
-        message.extend_from_slice(fragment);
-    }
-    message
 }
 
 /// Whether a decrypted session belongs to this server name; rustls resumes no other. This relies on
@@ -59,35 +53,11 @@ pub(super) fn session_chain(mut session: &[u8]) -> Option<Vec<CertificateDer<'st
     Some(chain)
 }
 
-/// Returns the next record's content, if it belongs to a handshake.
-fn record<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    const HANDSHAKE: u8 = 22;
-    let (head, rest) = bytes.split_at_checked(3)?;
-    *bytes = rest;
-    (head[0] == HANDSHAKE).then(|| vector::<2>(bytes))?
-}
-
-/// Returns the extensions of a ClientHello.
-fn extensions(mut message: &[u8]) -> Option<&[u8]> {
-    const CLIENT_HELLO: u8 = 1;
-    const VERSION_AND_RANDOM: usize = 2 + 32;
-
-    if take(&mut message, 1)? != [CLIENT_HELLO] {
-        return None;
-    }
-    let mut hello = vector::<3>(&mut message)?;
-    take(&mut hello, VERSION_AND_RANDOM)?;
-    let _session_id = vector::<1>(&mut hello)?;
-    let _suites = vector::<2>(&mut hello)?;
-    let _compression = vector::<1>(&mut hello)?;
-    vector::<2>(&mut hello)
-}
-
 fn has_tls13(message: &[u8]) -> Option<bool> {
     const SUPPORTED_VERSIONS: [u8; 2] = [0, 43];
     const TLS13: [u8; 2] = [3, 4];
 
-    let mut extensions = extensions(message)?;
+    let mut extensions = Fields::parse(message)?.extensions;
     while !extensions.is_empty() {
         let kind = take(&mut extensions, 2)?;
         let mut content = vector::<2>(&mut extensions)?;
@@ -102,7 +72,7 @@ fn parse_tickets(message: &[u8]) -> Option<Vec<Vec<u8>>> {
     const SESSION_TICKET: [u8; 2] = [0, 35];
     const PRE_SHARED_KEY: [u8; 2] = [0, 41];
 
-    let mut extensions = extensions(message)?;
+    let mut extensions = Fields::parse(message)?.extensions;
     let mut tickets = Vec::new();
     while !extensions.is_empty() {
         let kind = take(&mut extensions, 2)?;
@@ -118,19 +88,6 @@ fn parse_tickets(message: &[u8]) -> Option<Vec<Vec<u8>>> {
         }
     }
     Some(tickets)
-}
-
-fn take<'a>(bytes: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {
-    let (taken, rest) = bytes.split_at_checked(length)?;
-    *bytes = rest;
-    Some(taken)
-}
-
-/// Reads a TLS vector with a length prefix of `LENGTH` bytes.
-fn vector<'a, const LENGTH: usize>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length =
-        take(bytes, LENGTH)?.iter().fold(0, |length, &byte| length << 8 | usize::from(byte));
-    take(bytes, length)
 }
 
 #[cfg(test)]

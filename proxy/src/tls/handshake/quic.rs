@@ -21,8 +21,8 @@ use tokio::time::{Instant, timeout};
 
 use super::alert::{Refusal, UNRECOGNIZED_NAME};
 use super::{
-    HandshakeError, HandshakeInfo, HandshakeLimits, Handshaker, Origin, Selection, server_names,
-    signing_error, will_resume,
+    HandshakeError, HandshakeInfo, HandshakeLimits, Handshaker, Origin, Selection, ja4,
+    server_names, signing_error, will_resume,
 };
 use crate::peers::client_identity::ClientIdentity;
 use crate::peers::connection::Handshake;
@@ -59,6 +59,7 @@ pub(crate) struct EstablishedQuic {
     pub(crate) transport: Box<Transport>,
     pub(crate) handshake: Handshake,
     pub(crate) identity: Option<ClientIdentity>,
+    pub(crate) ja4: Option<Arc<str>>,
 }
 
 /// A part of a handshake that may sign, and so runs in a fiber.
@@ -82,6 +83,7 @@ impl Step {
 struct Admitted<'a> {
     site: &'a Site,
     progress: Rc<InProgress>,
+    ja4: Option<Arc<str>>,
 }
 
 impl Handshaker {
@@ -194,7 +196,11 @@ impl Handshaker {
                 match self.admit(&selection, info, Arc::default(), resumes, limits, departure).await
                 {
                     Ok(progress) => {
-                        return Ok((selection.config, Admitted { site: selection.site, progress }));
+                        let mut admitted = Admitted { site: selection.site, progress, ja4: None };
+                        if tls.sites.needs_ja4 {
+                            admitted.ja4 = ja4::fingerprint(&records, TransportKind::Quic);
+                        }
+                        return Ok((selection.config, admitted));
                     }
                     Err(HandshakeError::Disconnected(_))
                         if has_room() && presence.has_returned().await => {}
@@ -228,7 +234,7 @@ async fn repeat_alert(mut transport: Box<Transport>) {
 fn establish(
     transport: Box<Transport>,
     HandshakeData { handshake, certificates }: HandshakeData,
-    Admitted { site, progress }: &Admitted<'_>,
+    Admitted { site, progress, ja4 }: &Admitted<'_>,
 ) -> Result<EstablishedQuic, HandshakeError> {
     let client_auth = site.policy.client_certificates.as_ref();
     let admitted = client_auth.map(|it| it.admit(certificates.as_deref(), progress));
@@ -237,6 +243,7 @@ fn establish(
         transport,
         handshake: Handshake { signed_by: progress.take_signer(), ..handshake },
         identity: admitted.as_ref().map(ClientIdentity::from_chain),
+        ja4: ja4.clone(),
     })
 }
 
@@ -249,7 +256,9 @@ fn handshake_error(
     /// The error codes that represent TLS alerts (RFC 9001, section 4.8).
     const ALERTS: std::ops::Range<u64> = 0x100..0x200;
     match (factory.take_failure(), admitted, reason) {
-        (Some(error), Some(Admitted { site, progress }), _) if progress.has_signing_failed() => {
+        (Some(error), Some(Admitted { site, progress, .. }), _)
+            if progress.has_signing_failed() =>
+        {
             signing_error(io::Error::other(error), progress, site)
         }
         (Some(error), ..) => HandshakeError::Tls(error),
