@@ -94,6 +94,12 @@ pub(super) fn run(options: &Options) -> Result<ExitCode, Box<dyn Error>> {
             listing.errors.push(format!("{}: {}", finding.subject, finding.cause));
         }
     }
+    // The listing lacks the sites that are kept for a mistyped `include`, whose keys are in use.
+    for finding in admin_client::findings(&config, Kind::StaleFile) {
+        if finding.subject == "include" {
+            listing.errors.push(format!("some served sites are not listed: {}", finding.cause));
+        }
+    }
     if config.sites.iter().any(|site| site.cert.is_ordered_in_cluster()) {
         listing.add_cluster(&keys);
     }

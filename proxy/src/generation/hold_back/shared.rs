@@ -8,16 +8,20 @@ use std::path::{Path, PathBuf};
 use http::StatusCode;
 
 use super::probe::Purpose;
-use super::site::keeps_restrictions;
+use super::site::{addresses, keeps_restrictions};
 use super::{Held, Notes, Owner, RunningSites};
 use crate::config::{
-    Config, Destination, Network, RouteRule, SiteSettings, TraceSettings, UpstreamSettings,
+    Config, Destination, Network, RouteRule, SiteSettings, Template, TraceSettings,
+    UpstreamSettings,
 };
 use crate::observe::traces::Exporter;
 use crate::{acme, file_io, spool};
 
 /// The destination of a kept site to which a default restriction can't be applied.
 const REFUSAL: Destination = Destination::Respond(StatusCode::SERVICE_UNAVAILABLE);
+
+/// The body of that response. It also tells later reloads that the site is refused.
+const REFUSAL_BODY: &str = "This site is unavailable until its configuration is repaired.\n";
 
 const REFUSED_SITE: &str = "its requests get 503: the restrictions of [site-defaults] can't be \
                             updated for a site that `include` no longer loads; correct `include`";
@@ -175,11 +179,11 @@ pub(super) fn keep_included(
                 rules.extend(routes.iter().cloned().map(Cow::into_owned));
             } else {
                 site.to = REFUSAL;
-                site.body = None;
+                site.body = Some(Template::new(REFUSAL_BODY));
                 site.fallback = None;
             }
             // The site may also have been refused by an earlier reload.
-            if site.to == REFUSAL {
+            if site.body == Some(Template::new(REFUSAL_BODY)) {
                 let owner = Owner::Site(site.name().into());
                 notes.held.insert(Held { owner, message: REFUSED_SITE.to_owned() });
             }
@@ -204,27 +208,38 @@ fn add_default_restrictions(site: &mut SiteSettings, config: &Config, running: &
     if site.stream.is_some() || keeps_restrictions(old, new) {
         return true;
     }
-    if site.basic_auth.is_none() && new.basic_auth.is_some() {
-        site.basic_auth.clone_from(&new.basic_auth);
-        site.basic_auth_realm.clone_from(&new.basic_auth_realm);
+    let mut is_applied = true;
+    if new.basic_auth.is_some() && new.basic_auth != old.basic_auth {
+        if site.basic_auth.is_none() {
+            site.basic_auth.clone_from(&new.basic_auth);
+            site.basic_auth_realm.clone_from(&new.basic_auth_realm);
+        }
+        is_applied &= site.basic_auth == new.basic_auth;
     }
-    if site.forward_auth.is_none() && new.forward_auth.is_some() {
-        site.forward_auth.clone_from(&new.forward_auth);
-        site.forward_auth_headers.clone_from(&new.forward_auth_headers);
-        site.forward_auth_redirect.clone_from(&new.forward_auth_redirect);
+    if new.forward_auth.is_some() && new.forward_auth != old.forward_auth {
+        if site.forward_auth.is_none() {
+            site.forward_auth.clone_from(&new.forward_auth);
+            site.forward_auth_headers.clone_from(&new.forward_auth_headers);
+            site.forward_auth_redirect.clone_from(&new.forward_auth_redirect);
+        }
+        is_applied &= site.forward_auth == new.forward_auth;
     }
-    if site.restrictions().access.addresses.is_none() {
-        site.allow.clone_from(&new.allow);
-        site.deny.clone_from(&new.deny);
-        site.more_allow_files.clone_from(&new.more_allow_files);
-        site.more_deny_files.clone_from(&new.more_deny_files);
+    if addresses(new) != addresses(&none) && addresses(new) != addresses(old) {
+        if site.restrictions().access.addresses.is_none() {
+            (site.allow, site.deny, site.more_allow_files, site.more_deny_files) = addresses(new);
+        }
+        is_applied &= addresses(site) == addresses(new);
+    }
+    if old.auth_exempt.is_some() && new.auth_exempt != old.auth_exempt {
+        is_applied &= site.auth_exempt != old.auth_exempt;
     }
     for header in &new.remove_request_headers {
-        if !site.remove_request_headers.contains(header) {
+        let is_new = !old.remove_request_headers.contains(header);
+        if is_new && !site.remove_request_headers.contains(header) {
             site.remove_request_headers.push(header.clone());
         }
     }
-    keeps_restrictions(site, new)
+    is_applied
 }
 
 /// Returns the `old` routes that `site` no longer has, as routes of that site. Those that only lift

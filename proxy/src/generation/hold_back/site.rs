@@ -165,8 +165,11 @@ impl Comparison<'_> {
         if self.any_works(&old.client_crl) {
             self.list("client-crl", &mut site.client_crl, &old.client_crl);
         }
-        if self.restriction("client-ca", &mut site.client_ca, old.client_ca.as_ref()) {
-            // The previous CAs need their own lists.
+        if let Some(names) = common_names(&site.client_names, &old.client_names)
+            && self.restriction("client-ca", &mut site.client_ca, old.client_ca.as_ref())
+        {
+            // The previous CAs need their own names and lists.
+            site.client_names = names;
             add_missing(&mut site.client_crl, &old.client_crl);
         }
     }
@@ -247,8 +250,6 @@ impl Comparison<'_> {
 /// Changes `rule`, so that it gives the `desired` settings on `site`.
 fn adjust(rule: &mut RouteRule, old: &RouteRule, site: &SiteSettings, desired: SiteSettings) {
     let actual = rule.apply(&site.for_routes());
-    let addresses =
-        |it: &SiteSettings| (it.allow.clone(), it.deny.clone(), allow_files(it), deny_files(it));
     if addresses(&actual) != addresses(&desired) {
         (rule.allow, rule.deny, rule.more_allow_files, rule.more_deny_files) = addresses(&desired);
         (rule.allow_file, rule.deny_file) = (None, None);
@@ -301,7 +302,7 @@ fn admits_nobody_new(
             && site.client_crl == old.client_crl
             && site.client_names == old.client_names);
     let has_same_clients = site.listen == old.listen && site.host == old.host;
-    if !keeps_client_auth || !has_same_clients || !keeps_restrictions(site, old) {
+    if !keeps_client_auth || !has_same_clients || !exposes_no_more(site, old) {
         return false;
     }
     let site = site.for_routes();
@@ -309,18 +310,55 @@ fn admits_nobody_new(
     let mut previous = old_rules.iter().peekable();
     for rule in rules {
         let new = rule.apply(&site);
-        let is_kept = |it: &Cow<'_, RouteRule>| keeps_restrictions(&new, &it.apply(&old));
+        let is_kept = |it: &Cow<'_, RouteRule>| exposes_no_more(&new, &it.apply(&old));
         let is_as_strict = match previous.next_if(|it| it.matches_same_requests(rule)) {
-            Some(old_rule) => is_kept(old_rule),
+            Some(old_rule) => is_kept(old_rule) && has_same_effect(rule, old_rule),
             None if rule.to.is_some() => true,
+            None if rule.rewrite().is_some() || rule.rewrite_uri().is_some() => false,
             // A new route may take requests from any other.
-            None => keeps_restrictions(&new, &old) && old_rules.iter().all(is_kept),
+            None => exposes_no_more(&new, &old) && old_rules.iter().all(is_kept),
         };
         if !is_as_strict {
             return false;
         }
     }
     previous.next().is_none()
+}
+
+/// Whether two routes with the same conditions win the same requests, and send them to one path.
+fn has_same_effect(new: &RouteRule, old: &RouteRule) -> bool {
+    new.skip_patterns == old.skip_patterns
+        && new.first == old.first
+        && new.reroute == old.reroute
+        && new.rewrite() == old.rewrite()
+        && new.rewrite_uri() == old.rewrite_uri()
+}
+
+/// Whether the destination of `old` would show nobody more with the settings of `new`.
+fn exposes_no_more(new: &SiteSettings, old: &SiteSettings) -> bool {
+    keeps_restrictions(new, old)
+        && new.plain == old.plain
+        && new.is_default == old.is_default
+        && new.route_order == old.route_order
+        && new.refuse_invalid_paths == old.refuse_invalid_paths
+        && new.drop_underscore_headers == old.drop_underscore_headers
+        && new.index == old.index
+        && new.dotfiles == old.dotfiles
+        && new.host_header == old.host_header
+        && new.upgrades == old.upgrades
+        && new.cors == old.cors
+        && old.forward_auth_headers.iter().all(|it| new.forward_auth_headers.contains(it))
+        && old.remove_headers.iter().all(|it| new.remove_headers.contains(it))
+}
+
+/// Returns the `client-names` that both lists admit, or `None` if there are none. An empty list
+/// admits every name.
+fn common_names(new: &[String], old: &[String]) -> Option<Vec<String>> {
+    if new.is_empty() || old.is_empty() {
+        return Some([new, old].concat());
+    }
+    let common: Vec<_> = new.iter().filter(|name| old.contains(name)).cloned().collect();
+    if common.is_empty() { None } else { Some(common) }
 }
 
 /// Whether `new` has every restriction of `old`, unchanged.
@@ -334,6 +372,13 @@ pub(super) fn keeps_restrictions(new: &SiteSettings, old: &SiteSettings) -> bool
         && (allow(old) == no_list || allow(new) == allow(old))
         && (deny(old) == no_list || deny(new) == deny(old))
         && old.remove_request_headers.iter().all(|it| new.remove_request_headers.contains(it))
+}
+
+/// `allow`, `deny`, and the files of each.
+type AddressLists = (Option<Vec<Network>>, Option<Vec<Network>>, Vec<PathBuf>, Vec<PathBuf>);
+
+pub(super) fn addresses(settings: &SiteSettings) -> AddressLists {
+    (settings.allow.clone(), settings.deny.clone(), allow_files(settings), deny_files(settings))
 }
 
 fn allow_files(settings: &SiteSettings) -> Vec<PathBuf> {
@@ -352,4 +397,44 @@ fn is_everybody(network: &Network) -> bool {
 fn refusal(owner: &SiteCertificates) -> Option<String> {
     let problem = owner.file_problems.iter().find(|it| it.effect != Effect::Substituted)?;
     Some(problem.reason.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a site with a protected route, and one with these further lines.
+    fn config(site: &str, protected: &str, open: &str) -> Config {
+        let text = format!(
+            "proxy.plain-listen = ['127.0.0.1:1']\n\
+             [[site]]\nhost = 'a'\nplain = 'serve'\nto = 'http://b'\n{site}\n\
+             [[route]]\nsite = 'a'\npath = '/admin'\nbasic-auth = '/users'\n{protected}\n\
+             [[route]]\nsite = 'a'\npath = '/static'\nstall = '9s'\n{open}"
+        );
+        Config::parse(&text).unwrap()
+    }
+
+    #[test]
+    fn no_destination_is_kept_for_settings_that_would_expose_more_of_it() {
+        let new_route = "[[route]]\nsite = 'a'\npath = '/new'\nbasic-auth = '/users'";
+        let old = config("", "skip-patterns = true", "");
+        let (old, old_rules) = old.sites_with_routes().next().unwrap();
+        for (site, protected, open, may_keep) in [
+            ("compress = ['gzip']", "skip-patterns = true", "to = 'files:/a'", true),
+            ("", "skip-patterns = true", new_route, true),
+            ("", "skip-patterns = false", "", false),
+            ("", "skip-patterns = true", "to = 'files:/a'\nstrip-prefix = true", false),
+            ("", "skip-patterns = true", "rewrite = '/admin'", false),
+            ("", "skip-patterns = true", "rewrite-uri = '/admin'", false),
+            ("", "skip-patterns = true", &format!("{new_route}\nstrip-prefix = true"), false),
+            ("", "skip-patterns = true", "to = 'files:/a'\ndotfiles = true", false),
+            ("host-header = 'internal'", "skip-patterns = true", "", false),
+        ] {
+            let new = config(site, protected, open);
+            let (new, rules) = new.sites_with_routes().next().unwrap();
+            let rules: Vec<_> = rules.into_iter().map(Cow::into_owned).collect();
+            let is_kept = admits_nobody_new(new, &rules, old, &old_rules);
+            assert_eq!(is_kept, may_keep, "{site} {protected} {open}");
+        }
+    }
 }

@@ -82,6 +82,26 @@ fn a_missing_password_file_delays_no_revocation_or_renewal() {
 }
 
 #[test]
+fn a_previous_client_ca_keeps_its_names() {
+    let ca = ClientCa::new();
+    for (names, expected) in
+        [(&[][..], [true, false]), (&["alice", "bob"], [true, false]), (&["bob"], [false, false])]
+    {
+        let mut config = config(&[&[A]]);
+        config.sites[0].client_auth = Some(ClientAuth::Require);
+        config.sites[0].client_ca = Some(ca.file());
+        config.sites[0].client_names = vec!["alice".to_owned()];
+        let proxy = TestProxy::start(config, Signing::Immediate);
+        let mut edited = proxy.config();
+        edited.sites[0].client_ca = Some(ca.file().with_extension("typo"));
+        edited.sites[0].client_names = names.iter().map(ToString::to_string).collect();
+        proxy.reload(&edited).unwrap();
+        let client = |name| Client::new(&proxy).with_certificate(&ca.issue(name, 1));
+        assert_eq!(["alice", "bob"].map(|it| is_accepted(&client(it), A)), expected, "{names:?}");
+    }
+}
+
+#[test]
 fn half_written_client_files_admit_nobody_new() {
     let ca = ClientCa::new();
     let crl = ca.revoke(&[1]);

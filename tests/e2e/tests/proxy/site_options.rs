@@ -240,6 +240,7 @@ fn a_default_restriction_applies_to_the_sites_of_a_mistyped_include() {
     let proxy = PlainProxy::start(directory.path(), "to = 'respond:204'\n");
     let main = fs::read_to_string(&proxy.file).unwrap();
     let password = format!("basic-auth = {:?}", directory.path().join("users"));
+    let password_and_more = format!("{password}\nremove-request-headers = ['X-A']");
     for (pattern, defaults, expected) in [
         ("good", "", ["200", "201"]),
         ("*.typo", "hsts = 'max-age=1'", ["200", "201"]),
@@ -261,6 +262,20 @@ fn a_default_restriction_applies_to_the_sites_of_a_mistyped_include() {
             assert_eq!(["/", "/route"].map(status), expected, "{pattern} {defaults}");
         }
     }
+
+    // A default that has not changed does not apply, and a site's own 503 is no refusal.
+    let site = "[[site]]\nhost = 'kept'\nplain = 'serve'\nto = 'respond:200'\nbasic-auth = 'off'\n\
+                [[site]]\nhost = 'closed'\nplain = 'serve'\nto = 'respond:503'";
+    fs::write(directory.path().join("good"), site).unwrap();
+    for (pattern, defaults) in [("good", password), ("*.typo", password_and_more)] {
+        let text = format!("include = '{pattern}'\n{main}[site-defaults]\n{defaults}");
+        fs::write(&proxy.file, text).unwrap();
+        let reload = proxy.command(&["reload"]);
+        assert!(!reload.stderr.contains("get 503"), "{reload:?}");
+        assert_eq!(&proxy.curl("/", &["-H", "Host: kept"])[..3], "200");
+    }
+    let listing = proxy.command(&["certificates"]);
+    assert!(listing.stderr.contains("some served sites are not listed"), "{listing:?}");
 }
 
 #[test]
