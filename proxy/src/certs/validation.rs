@@ -198,7 +198,7 @@ impl Verifier {
                         return Verdict::Valid;
                     }
                     // A public CA's leaf alone was incomplete, so it says nothing about roots.
-                    Ok(()) if is_public(old_leaf) && old_path.len() == 1 => {
+                    Ok(()) if is_public(leaf) && is_public(old_leaf) && old_path.len() == 1 => {
                         return Verdict::Unknown;
                     }
                     Ok(()) => return Verdict::Unverified(unknown_root(&path)),

@@ -149,7 +149,12 @@ impl Operator<'_> {
         }
         all.iter().for_each(|it| self.install(it.1, "good"));
         self.proxy("reload").success();
+        // Browsers fetch a public leaf's intermediates, so a private chain may be no repair.
+        self.expect(&[("no-intermediates", "public-alone", "CN=Root")], 0);
+        self.machine.run("cp root.crt ca.pem");
+        self.proxy("reload").success();
         self.expect_repaired(&all);
+        self.machine.run("rm ca.pem");
     }
 
     fn shortened_chains(&self) {
