@@ -126,7 +126,12 @@ pub(crate) fn run(options: &Options) -> Result<(), Box<dyn std::error::Error>> {
     if options.client.is_none() {
         text = report::line("client", format_args!("{client} (change it with --client)"));
     }
-    if let Some(served) = query_proxy(&target.reload_name(), &serde_json::to_string(&query)?) {
+    let served = query_proxy(&target.reload_name(), &serde_json::to_string(&query)?);
+    if let Err(error) = &served {
+        let note = "so this explains only the file, without any setting that is held back";
+        text += &report::line("note", format_args!("the proxy did not answer ({error}), {note}"));
+    }
+    if let Ok(Some(served)) = served {
         text += &served;
     } else {
         let findings = admin_client::findings(&explainer.config, Kind::StaleFile);

@@ -65,18 +65,25 @@ async fn respond(mut stream: UnixStream, reloader: Reloader, answer: Answer) -> 
 }
 
 /// Returns the answer of this user's proxy that runs with the file `config`, if there is one and it
-/// gives any. Blocks.
-pub(crate) fn query_proxy(config: &Path, query: &str) -> Option<String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+/// holds anything back. Fails if it does not respond. Blocks.
+pub(crate) fn query_proxy(config: &Path, query: &str) -> io::Result<Option<String>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let ask = async |name: &str| {
-        let mut stream = connect(name).await?;
-        stream.write_all(query.as_bytes()).await.ok()?;
-        stream.shutdown().await.ok()?;
         let mut answer = String::new();
-        timeout(QUERY_TIMEOUT, stream.read_to_string(&mut answer)).await.ok()?.ok()?;
-        Some(answer).filter(|it| !it.is_empty())
+        if let Some(mut stream) = connect(name).await {
+            stream.write_all(query.as_bytes()).await?;
+            stream.shutdown().await?;
+            stream.read_to_string(&mut answer).await?;
+        }
+        io::Result::Ok(answer)
     };
-    socket_names(&query_prefix(config)).ok()?.iter().find_map(|name| runtime.block_on(ask(name)))
+    for name in socket_names(&query_prefix(config)).unwrap_or_default() {
+        let answer = runtime.block_on(async { timeout(QUERY_TIMEOUT, ask(&name)).await })??;
+        if !answer.is_empty() {
+            return Ok(Some(answer));
+        }
+    }
+    Ok(None)
 }
 
 /// It must not start like the name of the socket for reloads, where each connection is a request.
