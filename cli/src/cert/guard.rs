@@ -16,8 +16,8 @@ pub(super) fn guard_key(engine: &UserClient, ca: &Certificate) -> Option<String>
         Ok(Some(store)) => guard_own_key(store, ca),
         // Only the owner can rotate or delete the key, and can't see this user's objects.
         Ok(None) => Some(
-            "only the owner of the CA's key can guard it against rotation and deletion; any hsm \
-             cert crl of that user does so"
+            "only the owner of the CA's key can guard it against rotation and deletion; if that is \
+             a user of this cluster, any hsm cert crl of that user does so"
                 .to_owned(),
         ),
         Err(error) => Some(not_guarded(&error)),

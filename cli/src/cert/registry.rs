@@ -40,6 +40,9 @@ const CRL: &str = "crl";
 /// The reason codes `keyCompromise` and `cACompromise` (RFC 5280, section 5.3.1).
 const COMPROMISE_REASONS: [u8; 2] = [1, 2];
 
+/// The codes `unspecified` and `certificateHold`, which leave open whether a revocation is final.
+const OPEN_REASONS: [u8; 2] = [0, 6];
+
 /// The records of one CA.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Registry {
@@ -162,7 +165,7 @@ impl Registry {
     }
 
     pub(super) fn state(&self, engine: &UserClient) -> Result<ListState, CliError> {
-        let stored = states(engine)?.into_iter().find(|state| state.ca == *self);
+        let stored = states(engine, &self.key)?.into_iter().find(|state| state.ca == *self);
         Ok(stored.unwrap_or_else(|| ListState::new(self)))
     }
 
@@ -186,7 +189,6 @@ impl Registry {
     /// Returns whether one of the user's CAs has revoked a certificate of this chain. The chain
     /// may lack the issuer's key, so this compares its name, the serial number and the expiry.
     pub(super) fn has_revoked(engine: &UserClient, chain: &Certificate) -> Result<bool, CliError> {
-        let states = states(engine)?;
         for der in chain.chain() {
             let certificate = Certificate::from_pem(der)?;
             if certificate.verify_issuer(&certificate).is_ok() {
@@ -194,7 +196,7 @@ impl Registry {
             }
             let name = short_hash(&certificate.normalized_issuer()?);
             let Entry { serial, not_after, .. } = Entry::new(&certificate)?;
-            for state in states.iter().filter(|state| state.ca.name == name) {
+            for state in states(engine, &name)?.iter().filter(|state| state.ca.name == name) {
                 if let Some(entry) = state.ca.revocations(engine)?.get(&serial)
                     && !entry.undone
                     && entry.not_after.or(not_after) == not_after
@@ -210,7 +212,8 @@ impl Registry {
     pub(crate) fn is_in_use(engine: &UserClient, key: SpkiSha256) -> Result<bool, CliError> {
         let key = Self::key_hash(key);
         let now = Some(millis(OffsetDateTime::now_utc()));
-        if states(engine)?.iter().any(|state| state.ca.key == key && state.guarded_until >= now) {
+        let states = states(engine, &key)?;
+        if states.iter().any(|state| state.ca.key == key && state.guarded_until >= now) {
             return Ok(true);
         }
         // A CA that only 0.5.0 or older has used may have nothing but these records.
@@ -352,9 +355,19 @@ impl Entry {
     fn supersedes(&self, old: &Self) -> bool {
         let is_revoked_again = old.undone && old.revoked_at < self.revoked_at;
         // A CA keeps the date when it changes the reason, such as that of a hold.
-        let reveals_compromise =
-            COMPROMISE_REASONS.contains(&self.reason) && !COMPROMISE_REASONS.contains(&old.reason);
-        is_revoked_again || reveals_compromise
+        let is_graver = self.gravity() > old.gravity();
+        let dates_invalidity = self.gravity() == old.gravity()
+            && self.invalid_since.is_some()
+            && old.invalid_since.is_none();
+        is_revoked_again || is_graver || (dates_invalidity && !old.undone)
+    }
+
+    fn gravity(&self) -> u8 {
+        if COMPROMISE_REASONS.contains(&self.reason) {
+            2
+        } else {
+            u8::from(!OPEN_REASONS.contains(&self.reason))
+        }
     }
 
     pub(super) fn is_revoked(&self) -> bool {
@@ -437,9 +450,18 @@ impl ListState {
     }
 }
 
-/// Returns the states of all the user's CAs.
-fn states(engine: &UserClient) -> Result<Vec<ListState>, CliError> {
-    list_objects(engine, &ObjectFilter::WithId(id(CRL, "state")?))?.iter().map(decode).collect()
+/// Returns the states of all the user's CAs. A damaged one is an error only if its label has this
+/// hash of a key or name, so that it can't block the CA that replaces a compromised one.
+fn states(engine: &UserClient, hash: &str) -> Result<Vec<ListState>, CliError> {
+    let mut states = Vec::new();
+    for object in list_objects(engine, &ObjectFilter::WithId(id(CRL, "state")?))? {
+        match decode(&object) {
+            Ok(state) => states.push(state),
+            Err(error) if object.content.label.as_str().contains(hash) => return Err(error),
+            Err(_) => {}
+        }
+    }
+    Ok(states)
 }
 
 /// Returns a key's records of one kind, in the order in which they were written.

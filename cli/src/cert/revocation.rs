@@ -41,8 +41,8 @@ pub(crate) struct Revoke {
     /// Revoke the serial number even if the CA has no record of it
     #[arg(long, conflicts_with = "file")]
     unknown: bool,
-    /// The reason that revocation lists state; it replaces that of an earlier revocation, except a
-    /// published compromise
+    /// The reason that revocation lists state; it replaces that of an earlier revocation. A list
+    /// still keeps a graver reason of the list that it replaces
     #[arg(long, value_enum)]
     reason: Option<Reason>,
     #[command(flatten)]

@@ -28,6 +28,7 @@ fn assert_admitted(deployment: &Deployment, trust: [&str; 2], names: &[&str], ex
     }
 }
 
+/// The last command plants a damaged record, with the id `crl:state`.
 fn break_in(deployment: &Deployment) {
     let script = format!(
         "set -e; root='--issuer root.pem --issuer-key root'
@@ -43,7 +44,8 @@ fn break_in(deployment: &Deployment) {
          hsm object delete $record --yes
          hsm cert unrevoke --serial $(serial ann.pem) {CA}
          hsm cert crl {CA} --out clients.crl --force
-         cat root.crl clients.crl planted.crl >lists"
+         cat root.crl clients.crl planted.crl >lists
+         hsm object create --class data --label notes --id 63726c3a7374617465 --file eve.csr"
     );
     deployment.cluster.shell(&script).success();
 }

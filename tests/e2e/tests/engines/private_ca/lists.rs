@@ -294,8 +294,12 @@ fn a_later_compromise_replaces_a_hold() {
     };
     assert_eq!(import("certificateHold"), 2);
     hsm(cluster, "cert unrevoke $CA --serial 04");
+    assert_eq!(import("cessationOfOperation"), 2);
     assert_eq!(import("keyCompromise"), 2);
-    assert_eq!(import("certificateHold"), 0);
+    assert_eq!(import("keyTime,20241201000000Z"), 2, "it adds an invalidity date");
+    for reason in ["certificateHold", "cessationOfOperation", "keyCompromise"] {
+        assert_eq!(import(reason), 0, "{reason}");
+    }
     assert_eq!(compromised(), 2);
     hsm(cluster, "cert revoke $CA --serial 03 --reason superseded");
     assert_eq!(compromised(), 2);
