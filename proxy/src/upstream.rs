@@ -27,6 +27,7 @@ mod head;
 mod health;
 mod http1;
 mod http2;
+mod interim;
 mod lease;
 mod login;
 mod lookup;

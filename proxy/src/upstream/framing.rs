@@ -11,7 +11,7 @@ use crate::http::respond::ForwardError;
 
 /// Converts a request to HTTP/2. The headers that frame it in HTTP/1.1 are removed, and the host
 /// becomes the authority (RFC 9113, sections 8.2.2 and 8.3.1). `Expect` is removed, too, because
-/// the proxy can't receive `100 Continue` over HTTP/2.
+/// the proxy does not wait for `100 Continue` over HTTP/2.
 pub(super) fn for_http2(
     request: &mut Request<RequestBody>,
     scheme: UpstreamScheme,

@@ -228,11 +228,13 @@ impl Http1 {
             return Err(NoResponse::unsent(UpstreamError::Closed, request));
         };
         let tracker = self.shared.borrow().tracker.clone();
-        tracker.last_head().clear();
-        match sender.try_send_request(*request).await {
+        tracker.start_capture();
+        let sent = sender.try_send_request(*request).await;
+        let received = tracker.end_capture();
+        match sent {
             Ok(mut response) => {
                 if response.headers().contains_key(TRANSFER_ENCODING) {
-                    restore_content_length(&mut response, &tracker.last_head());
+                    restore_content_length(&mut response, &received);
                 }
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                     tracker.end();
@@ -244,7 +246,6 @@ impl Http1 {
             }
             Err(error) => {
                 // hyper's errors lack details, so parse the response again.
-                let received = tracker.last_head();
                 let mut reader = HeadReader::new(&Method::GET);
                 let parsed = reader.push(&received, &mut None, &mut Vec::new());
                 if error.error().is_parse() {

@@ -20,7 +20,7 @@ use super::body::UpstreamBody;
 use super::frames::{Observed, Peer};
 use super::no_response::NoResponse;
 use super::stream::{ExchangeTracker, Resettable, Stream};
-use super::{BUFFER_SIZE, sharing};
+use super::{BUFFER_SIZE, interim, sharing};
 use crate::boxed::spawn_local;
 use crate::http::body::RequestBody;
 use crate::http::http2::{BodyWriter, DATA_FRAME_BUDGET, KeepAlive, Receiver};
@@ -144,16 +144,19 @@ impl Http2Sender {
         let (mut response, stream) = sent.map_err(UpstreamError::from)?;
         let writer = (!is_empty).then(|| BodyWriter::with_joined_chunks(body, stream));
         let mut upload = Upload { writer, _request: Rc::clone(&self.requests.0) };
+        let mut interim_count = 0;
         let response = poll_fn(|cx| {
             let _ = Pin::new(&mut upload).poll(cx);
-            while let Poll::Ready(Some(Ok(interim))) = response.poll_informational(cx) {
-                if let Some(hint) = early_hints::select(interim.status(), interim.headers()) {
+            while let Poll::Ready(Some(Ok(head))) = response.poll_informational(cx) {
+                interim_count += 1;
+                interim::check_count(interim_count)?;
+                if let Some(hint) = early_hints::select(head.status(), head.headers()) {
                     on_hint(hint);
                 }
             }
-            Pin::new(&mut response).poll(cx)
+            Pin::new(&mut response).poll(cx).map_err(UpstreamError::from)
         });
-        let (head, data) = response.await.map_err(UpstreamError::from)?.into_parts();
+        let (head, data) = response.await?.into_parts();
         if upload.writer.is_some() {
             spawn_local(upload);
         }

@@ -7,13 +7,13 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 
 use http::header::{TRANSFER_ENCODING, UPGRADE};
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version};
+use http::{HeaderValue, Request, Response, StatusCode, Version};
 use hyper::body::Body;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::connect::Connection;
 use super::frames::GoAway;
+use super::interim::HyperInterim;
 use super::lease::{BodyEnd, Lease};
 use super::login::Credentials;
 use super::no_response::NoResponse;
@@ -22,7 +22,6 @@ use super::retry::{Outcome, Replay, Retries};
 use super::{OnHint, Settings, UpstreamBody, UpstreamResponse, framing};
 use crate::config::{ErrorStatus, UpstreamProtocol, UpstreamScheme};
 use crate::http::body::{ContinueGate, Progress, RequestBody};
-use crate::http::early_hints::{self, MAX_HINTS};
 use crate::http::headers::{self, ForwardedHeaders};
 use crate::http::respond::ForwardError;
 use crate::http::upstream_error::UpstreamError;
@@ -165,9 +164,9 @@ pub(super) async fn send(
     if needs_copy && let Some(progress) = progress {
         progress.keep_body();
     }
-    let mut hints_of_hyper = None;
+    let mut interim = None;
     if !is_direct && !connection.is_http2() {
-        hints_of_hyper = Some(watch_interim_responses(request, outgoing.continue_gate.clone()));
+        interim = Some(HyperInterim::new(request, outgoing.continue_gate.clone()));
     }
     let response_timeout = outgoing.timeout.unwrap_or(settings.response);
     let timer = connection.response_timer.take();
@@ -177,10 +176,8 @@ pub(super) async fn send(
         let mut sending =
             pin!(connection.send(outgoing.request, outgoing.forwarded.clone(), &on_hint));
         let response = pin!(poll_fn(|cx| {
-            while let Some(hints) = &mut hints_of_hyper
-                && let Poll::Ready(Some(hint)) = hints.poll_recv(cx)
-            {
-                on_hint(hint);
+            if let Some(interim) = &mut interim {
+                interim.drain(cx, &on_hint)?;
             }
             sending.as_mut().poll(cx)
         }));
@@ -249,25 +246,6 @@ pub(super) async fn send(
     Ok((response, lease))
 }
 
-/// Makes hyper open the gate at `100 Continue`, and returns the request's Early Hints. hyper reports
-/// both in the connection's task.
-fn watch_interim_responses(
-    request: &mut Request<RequestBody>,
-    continue_gate: Option<ContinueGate>,
-) -> mpsc::Receiver<HeaderMap> {
-    let (sender, hints) = mpsc::channel(MAX_HINTS);
-    hyper::ext::on_informational(request, move |response| {
-        if let Some(hint) = early_hints::select(response.status(), response.headers()) {
-            let _is_full = sender.try_send(hint);
-        } else if let Some(continue_gate) = &continue_gate
-            && response.status() == StatusCode::CONTINUE
-        {
-            continue_gate.open();
-        }
-    });
-    hints
-}
-
 /// Whether `status` is one of the server's `retry-statuses`.
 pub(super) fn is_listed(pool: &Pool, status: StatusCode) -> bool {
     ErrorStatus::is_listed(&pool.server().options.retry_statuses, status)
@@ -308,7 +286,7 @@ pub(super) fn adapt_request(
         framing::for_http1(request);
         return Ok(());
     }
-    // `100 Continue` can't be received over HTTP/2, so the body is sent immediately.
+    // An HTTP/2 server gets no `Expect`, so the body is sent immediately.
     if let Some(continue_gate) = continue_gate {
         continue_gate.open();
     }

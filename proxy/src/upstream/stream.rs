@@ -176,8 +176,8 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// How many bytes of each response are kept. They show what hyper omits from a head or an error.
-const MAX_CAPTURED_HEAD: usize = 4096;
+/// The most bytes that are kept of a response. They show what hyper omits from a head or an error.
+const MAX_CAPTURED_HEAD: usize = super::BUFFER_SIZE;
 
 /// A stream that is reset if it is dropped while [`ExchangeTracker`] shows an exchange in progress.
 ///
@@ -206,8 +206,8 @@ struct Shared {
     is_busy: AtomicBool,
     /// The number of the current exchange.
     exchange: AtomicU32,
-    /// The first bytes that were read since the last request through hyper.
-    last_head: Mutex<Vec<u8>>,
+    /// The bytes that were read, while a request through hyper waits for its response.
+    head: Mutex<Option<Vec<u8>>>,
     send_queue: Arc<SendQueue>,
 }
 
@@ -227,9 +227,18 @@ impl ExchangeTracker {
         &self.0.send_queue
     }
 
-    /// Returns the first bytes of the response. They must be cleared before each request.
-    pub(super) fn last_head(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.0.last_head.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Starts to keep the bytes that are read.
+    pub(super) fn start_capture(&self) {
+        *self.head() = Some(Vec::new());
+    }
+
+    /// Returns the first bytes since [`Self::start_capture`], and keeps no further ones.
+    pub(super) fn end_capture(&self) -> Vec<u8> {
+        self.head().take().unwrap_or_default()
+    }
+
+    fn head(&self) -> MutexGuard<'_, Option<Vec<u8>>> {
+        self.0.head.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -294,9 +303,10 @@ impl Resettable {
             self.exchange = exchange;
             self.pace = Pace::default();
         }
-        let mut head = self.tracker.last_head();
-        let remaining = MAX_CAPTURED_HEAD - head.len();
-        head.extend_from_slice(&read[..read.len().min(remaining)]);
+        if let Some(head) = &mut *self.tracker.head() {
+            let remaining = MAX_CAPTURED_HEAD - head.len();
+            head.extend_from_slice(&read[..read.len().min(remaining)]);
+        }
     }
 }
 

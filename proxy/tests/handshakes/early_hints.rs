@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hsm_bench_clients::http3;
+use hsm_bench_clients::http3::{self, raw};
 use hsm_proxy::Config;
 use http::{Request, Response, StatusCode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -36,6 +36,15 @@ fn proxy(to: &str, upstream: &str, site: &str) -> TestProxy {
 
 fn hint(headers: &str) -> String {
     format!("HTTP/1.1 103 Early Hints\r\n{headers}\r\n\r\n")
+}
+
+/// Returns the first stream of the next HTTP/2 connection.
+async fn accept_http2(listener: &TcpListener) -> h2::server::SendResponse<Bytes> {
+    let stream = listener.accept().await.unwrap().0;
+    let mut server = h2::server::handshake(stream).await.unwrap();
+    let respond = server.accept().await.unwrap().unwrap().1;
+    tokio::spawn(async move { while let Some(Ok(_)) = server.accept().await {} });
+    respond
 }
 
 /// A GET on a connection of its own.
@@ -107,11 +116,7 @@ fn an_http2_upstream_sends_hints_too() {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let proxy = proxy(&format!("h2c://{}", listener.local_addr().unwrap()), "", "");
             let mut get = Get::send(&proxy, version, "/").await;
-            let stream = listener.accept().await.unwrap().0;
-            let mut server =
-                h2::server::Builder::new().handshake::<_, Bytes>(stream).await.unwrap();
-            let mut respond = server.accept().await.unwrap().unwrap().1;
-            tokio::spawn(async move { while server.accept().await.is_some() {} });
+            let mut respond = accept_http2(&listener).await;
             let hint = Response::builder().status(103).header("link", "</a>").header("a", "b");
             respond.send_informational(hint.body(()).unwrap()).unwrap();
             assert_eq!(get.next().await, "link: </a>");
@@ -172,6 +177,53 @@ fn endless_hints_reset_no_timeout() {
             }
             assert_eq!(head, "504");
         }
+    });
+}
+
+#[test]
+fn a_flood_of_hints_fails_its_request() {
+    let last_head = async |mut get: Get| loop {
+        let head = get.next().await;
+        if !head.starts_with("link") {
+            break head;
+        }
+    };
+    block_on(async {
+        for settings in HTTP1_CLIENTS {
+            let mut upstream = ScriptedUpstream::start().await;
+            let proxy = proxy(&upstream.url(), settings, "upstream-response = '1h'");
+            let get = Get::send(&proxy, Version::Http2, "/").await;
+            let mut exchange = upstream.request().await;
+            exchange.send(&hint("Link: </a>").repeat(1001)).await;
+            assert_eq!(last_head(get).await, "502");
+        }
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let to = format!("h2c://{}", listener.local_addr().unwrap());
+        let proxy = proxy(&to, "", "upstream-response = '1h'");
+        let get = Get::send(&proxy, Version::Http2, "/").await;
+        let mut respond = accept_http2(&listener).await;
+        for _ in 0..1001 {
+            respond.send_informational(Response::builder().status(103).body(()).unwrap()).unwrap();
+        }
+        assert_eq!(last_head(get).await, "502");
+    });
+}
+
+#[test]
+fn a_client_without_credit_for_a_hint_stops_no_timeout() {
+    block_on(async {
+        let mut upstream = ScriptedUpstream::start().await;
+        let proxy =
+            proxy(&upstream.url(), "", "upstream-response = '500ms'\n[timeouts]\nstall = '1h'");
+        let mut transport = quinn::TransportConfig::default();
+        transport.stream_receive_window(1000_u32.into());
+        let connection = Client::new(&proxy).quic_handshake(A, transport).await;
+        let (mut send, _unread) = connection.open_bi().await.unwrap();
+        send.write_all(&raw::head(raw::GET, A, &[])).await.unwrap();
+        send.finish().unwrap();
+        let mut exchange = upstream.request().await;
+        exchange.send(&hint(&format!("Link: </{}>", "~".repeat(7000)))).await;
+        assert!(exchange.stream.read_u8().await.is_err(), "the proxy gives up");
     });
 }
 

@@ -191,8 +191,12 @@ async fn answer(
         Priority::from_request(request.headers(), &shared.order, || client.is_load_balancer());
     let hints = HintQueue::default();
     let mut answer = pin!(exchange::exchange(client, exchange::split(request), Some(&hints)));
+    let mut early_response = None;
     loop {
         let interim = poll_fn(|cx| {
+            if let Some(response) = early_response.take() {
+                return Poll::Ready(Ok(Err(response)));
+            }
             if let Poll::Ready(Ok(response)) = answer.as_mut().poll(cx) {
                 return Poll::Ready(Ok(Err(response)));
             }
@@ -210,8 +214,18 @@ async fn answer(
                 return Err(error.into());
             }
             Ok(Ok(interim)) => {
-                let written =
-                    write_headers(writer, Some(interim.status()), interim.headers()).await;
+                let mut write =
+                    pin!(write_headers(writer, Some(interim.status()), interim.headers()));
+                // The client may withhold credit, which must not stop the exchange or its timeouts.
+                let written = poll_fn(|cx| {
+                    if early_response.is_none()
+                        && let Poll::Ready(Ok(response)) = answer.as_mut().poll(cx)
+                    {
+                        early_response = Some(response);
+                    }
+                    write.as_mut().poll(cx)
+                })
+                .await;
                 // If the client has left, the next poll delivers its upload.
                 if !shared.quic.has_client_left() {
                     written?;

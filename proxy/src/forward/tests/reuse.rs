@@ -55,15 +55,20 @@ fn an_upstream_connection_is_reused_only_after_a_certain_end() {
     });
 }
 
-/// The proxy keeps only the start of a head that hyper reads.
+/// The proxy keeps only the first 128 KiB that hyper reads.
 #[test]
-fn a_length_late_in_a_long_head_prevents_reuse_too() {
-    let padding = format!("200 OK\r\nX-Padding: {}", "a".repeat(5000));
-    let response = DOUBTFUL[0].replace("200 OK", &padding).leak();
+fn long_heads_hide_no_length_and_prevent_no_reuse() {
+    let hint = format!("103 X\r\nLink: {}\r\n\r\nHTTP/1.1 ", "a".repeat(50_000));
+    let certain = DOUBTFUL[0].replace("Content-Length: 50\r\n", "");
     on_worker(async {
-        for request in REQUESTS {
-            let proxy = Proxy::to(server(response).await);
-            assert_eq!(two_statuses(&proxy, request).await, [200, 200], "{request}");
+        for (hints, head, second) in
+            [(1, DOUBTFUL[0], 200), (3, DOUBTFUL[0], 200), (1, &certain, 202)]
+        {
+            let response = (hint.repeat(hints) + head).leak();
+            for request in REQUESTS {
+                let proxy = Proxy::to(server(response).await);
+                assert_eq!(two_statuses(&proxy, request).await, [200, second], "{hints} {request}");
+            }
         }
     });
 }

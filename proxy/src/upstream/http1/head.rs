@@ -14,10 +14,7 @@ use crate::http::headers::loops::{CDN_LOOP, FIRST_PASS_LINE};
 use crate::http::headers::{append_line, closes_connection, has, parse_number, tokens};
 use crate::http::upstream_error::UpstreamError;
 use crate::upstream::head::diagnose;
-use crate::upstream::{BUFFER_SIZE, MAX_HEADERS};
-
-/// An endless stream of them would keep the task from ever checking its timeout.
-const MAX_INTERIM_RESPONSES: u16 = 1000;
+use crate::upstream::{BUFFER_SIZE, MAX_HEADERS, interim};
 
 pub(super) const TOO_LARGE: &str = "its response head has more than 256 headers or 128 KiB";
 
@@ -62,7 +59,7 @@ pub(super) struct Head {
 pub(super) struct HeadReader {
     /// The start of a head that did not arrive in one read.
     partial: Vec<u8>,
-    interim_responses: u16,
+    interim_responses: usize,
     is_head_request: bool,
 }
 
@@ -99,9 +96,7 @@ impl HeadReader {
                     return Ok(Some((Head::new(response, self.is_head_request)?, rest.into())));
                 }
                 self.interim_responses += 1;
-                if self.interim_responses > MAX_INTERIM_RESPONSES {
-                    return Err(UpstreamError::Protocol("it sent over 1,000 interim responses"));
-                }
+                interim::check_count(self.interim_responses)?;
                 if hints.len() < MAX_HINTS {
                     hints.extend(early_hints::select(status, response.headers()));
                 }
