@@ -10,6 +10,9 @@ use std::time::{Duration, Instant};
 use quinn_proto::RttEstimator;
 use quinn_proto::congestion::{Controller, ControllerFactory, Cubic, CubicConfig};
 
+/// 32 packets, as in quic-go. With quinn's ten, a page's first resources need another round trip.
+const INITIAL_WINDOW: u64 = 32 * 1200;
+
 /// A smaller delay may be jitter. This is the highest threshold of HyStart++ (RFC 9406).
 const MIN_QUEUE_DELAY: Duration = Duration::from_millis(16);
 
@@ -27,7 +30,7 @@ pub(super) struct Factory;
 
 impl ControllerFactory for Factory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        let cubic = Cubic::new(Arc::default(), now, mtu);
+        let cubic = new_cubic(INITIAL_WINDOW, now, mtu);
         Box::new(HybridCubic { cubic, mtu, slow_start: Some(SlowStart::default()) })
     }
 }
@@ -59,9 +62,7 @@ impl Controller for HybridCubic {
             Growth::Slow => self.cubic.on_ack(now, sent, bytes / GROWTH_DIVISOR, app_limited, rtt),
             Growth::Undo => {
                 // Before its first loss, CUBIC has no state other than the window.
-                let mut config = CubicConfig::default();
-                config.initial_window((window / 2).max(MIN_WINDOW));
-                self.cubic = Cubic::new(Arc::new(config), now, self.mtu);
+                self.cubic = new_cubic((window / 2).max(MIN_WINDOW), now, self.mtu);
             }
         }
     }
@@ -91,6 +92,12 @@ impl Controller for HybridCubic {
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
         self
     }
+}
+
+fn new_cubic(window: u64, now: Instant, mtu: u16) -> Cubic {
+    let mut config = CubicConfig::default();
+    config.initial_window(window);
+    Cubic::new(Arc::new(config), now, mtu)
 }
 
 /// Detects that the window fills the link.
@@ -130,6 +137,7 @@ impl SlowStart {
 
 #[cfg(test)]
 mod tests {
+    use super::Growth::{Normal, Slow, Undo};
     use super::*;
 
     /// Returns the growth after 100 packets, whose round trips repeat these milliseconds.
@@ -143,11 +151,11 @@ mod tests {
 
     #[test]
     fn jitter_and_other_traffic_are_no_queue() {
-        assert_eq!(growth(MIN_WINDOW, &[160], 100), Growth::Slow);
-        assert_eq!(growth(MIN_WINDOW, &[140], 100), Growth::Normal);
-        assert_eq!(growth(MIN_WINDOW, &[110, 300, 300, 300, 300], 100), Growth::Normal);
-        assert_eq!(growth(MIN_WINDOW, &[10], 1), Growth::Normal);
-        assert_eq!(growth(MIN_WINDOW / 2, &[500], 100), Growth::Normal);
+        assert_eq!(growth(MIN_WINDOW, &[160], 100), Slow);
+        assert_eq!(growth(MIN_WINDOW, &[140], 100), Normal);
+        assert_eq!(growth(MIN_WINDOW, &[110, 300, 300, 300, 300], 100), Normal);
+        assert_eq!(growth(MIN_WINDOW, &[10], 1), Normal);
+        assert_eq!(growth(MIN_WINDOW / 2, &[500], 100), Normal);
     }
 
     #[test]
@@ -160,7 +168,6 @@ mod tests {
             }
         }
         growths.dedup();
-        let (normal, slow) = (&Growth::Normal, &Growth::Slow);
-        assert!(growths.iter().eq([normal, &Growth::Undo, slow, normal, slow, normal]));
+        assert_eq!(growths, [Normal, Undo, Slow, Normal, Slow, Normal]);
     }
 }
