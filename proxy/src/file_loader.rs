@@ -203,6 +203,12 @@ impl LoadedFiles {
         self.unusable.get(path).map(String::as_str)
     }
 
+    /// Returns the reason if a file's last good version is used in its place. Examines all files.
+    pub(crate) fn rejected(&self, path: &Path) -> Option<&str> {
+        let mut versions = self.versions.iter().filter(|((other, _), _)| other == path);
+        versions.find_map(|(_, version)| version.rejected.as_deref())
+    }
+
     /// Whether a file has become readable after an error that ends without a change to the file,
     /// such as a timeout or a lack of file descriptors. Blocks.
     pub(crate) fn has_recovered(&self) -> bool {

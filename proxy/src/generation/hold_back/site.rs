@@ -165,12 +165,19 @@ impl Comparison<'_> {
         if self.any_works(&old.client_crl) {
             self.list("client-crl", &mut site.client_crl, &old.client_crl);
         }
-        if let Some(names) = common_names(&site.client_names, &old.client_names)
-            && self.restriction("client-ca", &mut site.client_ca, old.client_ca.as_ref())
-        {
-            // The previous CAs need their own names and lists.
-            site.client_names = names;
+        let problem = site.client_ca.as_ref().and_then(|path| self.unusable(path));
+        if self.restriction("client-ca", &mut site.client_ca, old.client_ca.as_ref()) {
+            // The previous CAs need their own lists.
             add_missing(&mut site.client_crl, &old.client_crl);
+        }
+        if site.client_ca == old.client_ca
+            && site.client_names != old.client_names
+            && let Some(path) = &site.client_ca
+        {
+            // New names were meant for the new CAs, also if those have the same path.
+            let problem = problem.or_else(|| Some(self.new.files.rejected(path)?.to_owned()));
+            let names = common_names(&site.client_names, &old.client_names);
+            self.notes.restore("client-names", &mut site.client_names, &names, |_, _| problem);
         }
     }
 
@@ -312,6 +319,10 @@ fn admits_nobody_new(
         let new = rule.apply(&site);
         let is_kept = |it: &Cow<'_, RouteRule>| exposes_no_more(&new, &it.apply(&old));
         let is_as_strict = match previous.next_if(|it| it.matches_same_requests(rule)) {
+            // Without its new `to`, it would inherit the site's new one.
+            Some(old_rule) if rule.to.is_some() && old_rule.to.is_none() && site.to != old.to => {
+                false
+            }
             Some(old_rule) => is_kept(old_rule) && has_same_effect(rule, old_rule),
             None if rule.to.is_some() => true,
             None if rule.rewrite().is_some() || rule.rewrite_uri().is_some() => false,
@@ -325,9 +336,13 @@ fn admits_nobody_new(
     previous.next().is_none()
 }
 
-/// Whether two routes with the same conditions win the same requests, and send them to one path.
+/// Whether two routes with the same conditions win the same requests, and pass them on alike.
 fn has_same_effect(new: &RouteRule, old: &RouteRule) -> bool {
-    new.skip_patterns == old.skip_patterns
+    // A route's own `to` is held back together with its headers.
+    let keeps_headers = new.to.is_some()
+        || old.add_request_headers.iter().all(|it| new.add_request_headers.contains(it));
+    keeps_headers
+        && new.skip_patterns == old.skip_patterns
         && new.first == old.first
         && new.reroute == old.reroute
         && new.rewrite() == old.rewrite()
@@ -351,14 +366,16 @@ fn exposes_no_more(new: &SiteSettings, old: &SiteSettings) -> bool {
         && old.remove_headers.iter().all(|it| new.remove_headers.contains(it))
 }
 
-/// Returns the `client-names` that both lists admit, or `None` if there are none. An empty list
-/// admits every name.
-fn common_names(new: &[String], old: &[String]) -> Option<Vec<String>> {
+/// Returns the `client-names` that both lists admit. An empty list admits every name.
+fn common_names(new: &[String], old: &[String]) -> Vec<String> {
+    /// No certificate has this name.
+    const NOBODY: &str = "\0";
+
     if new.is_empty() || old.is_empty() {
-        return Some([new, old].concat());
+        return [new, old].concat();
     }
     let common: Vec<_> = new.iter().filter(|name| old.contains(name)).cloned().collect();
-    if common.is_empty() { None } else { Some(common) }
+    if common.is_empty() { vec![NOBODY.to_owned()] } else { common }
 }
 
 /// Whether `new` has every restriction of `old`, unchanged.
@@ -435,6 +452,21 @@ mod tests {
             let rules: Vec<_> = rules.into_iter().map(Cow::into_owned).collect();
             let is_kept = admits_nobody_new(new, &rules, old, &old_rules);
             assert_eq!(is_kept, may_keep, "{site} {protected} {open}");
+        }
+    }
+
+    #[test]
+    fn no_route_gets_a_destination_or_loses_a_header_that_it_was_not_meant_to() {
+        let header = "add-request-headers = ['X-Role: guest']";
+        let old = config("", "", header);
+        let (old, old_rules) = old.sites_with_routes().next().unwrap();
+        let own = format!("{header}\nto = 'files:/a'");
+        for (open, may_keep) in [(header, true), ("", false), (&own, false)] {
+            let mut new = config("", "", open);
+            new.sites[0].to = "http://c".parse().unwrap();
+            let (new, rules) = new.sites_with_routes().next().unwrap();
+            let rules: Vec<_> = rules.into_iter().map(Cow::into_owned).collect();
+            assert_eq!(admits_nobody_new(new, &rules, old, &old_rules), may_keep, "{open}");
         }
     }
 }

@@ -84,20 +84,28 @@ fn a_missing_password_file_delays_no_revocation_or_renewal() {
 #[test]
 fn a_previous_client_ca_keeps_its_names() {
     let ca = ClientCa::new();
-    for (names, expected) in
-        [(&[][..], [true, false]), (&["alice", "bob"], [true, false]), (&["bob"], [false, false])]
-    {
-        let mut config = config(&[&[A]]);
-        config.sites[0].client_auth = Some(ClientAuth::Require);
-        config.sites[0].client_ca = Some(ca.file());
-        config.sites[0].client_names = vec!["alice".to_owned()];
-        let proxy = TestProxy::start(config, Signing::Immediate);
-        let mut edited = proxy.config();
-        edited.sites[0].client_ca = Some(ca.file().with_extension("typo"));
-        edited.sites[0].client_names = names.iter().map(ToString::to_string).collect();
-        proxy.reload(&edited).unwrap();
-        let client = |name| Client::new(&proxy).with_certificate(&ca.issue(name, 1));
-        assert_eq!(["alice", "bob"].map(|it| is_accepted(&client(it), A)), expected, "{names:?}");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("ca.pem");
+    for new_file in [file.clone(), directory.path().join("typo")] {
+        for (names, admits_alice) in [(&[][..], true), (&["alice", "bob"], true), (&["bob"], false)]
+        {
+            fs::copy(ca.file(), &file).unwrap();
+            let mut config = config(&[&[A]]);
+            config.sites[0].client_auth = Some(ClientAuth::Require);
+            config.sites[0].client_ca = Some(file.clone());
+            config.sites[0].client_names = vec!["alice".to_owned()];
+            let proxy = TestProxy::start(config, Signing::Immediate);
+            let mut edited = proxy.config();
+            fs::write(&new_file, "damaged").unwrap();
+            edited.sites[0].client_ca = Some(new_file.clone());
+            edited.sites[0].client_names = names.iter().map(ToString::to_string).collect();
+            for _ in 0..2 {
+                proxy.reload(&edited).unwrap();
+                let client = |name| Client::new(&proxy).with_certificate(&ca.issue(name, 1));
+                let accepted = ["alice", "bob"].map(|it| is_accepted(&client(it), A));
+                assert_eq!(accepted, [admits_alice, false], "{new_file:?} {names:?}");
+            }
+        }
     }
 }
 
