@@ -13,13 +13,14 @@ use tokio::net::TcpStream;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::Instant;
 
+use super::accounting::update_health;
 use super::balance::Affinity;
 use super::connect::connect;
 use super::handshake_probe::StartupWatch;
 use super::pool::{InFlight, Pool};
 use super::retry::{Alternatives, Outcome, Replay, Retries, Step};
 use super::stream::is_refusal;
-use super::{Group, ServerGroup, Stream, Tried, Upstreams, update_health};
+use super::{Group, ServerGroup, Stream, Tried, Upstreams};
 use crate::config::{StreamOptions, UpstreamUrl};
 use crate::http::respond::ForwardError;
 use crate::pause;
