@@ -54,8 +54,8 @@ use xtask::error::Error;
 use xtask::{release, tools};
 
 use scenario::{
-    BASIC_BROWSER, FILES, HANDSHAKES, HTTP3, HYBRID_HANDSHAKES, OTHER_BROWSER, PLAIN, PostQuantum,
-    REQUESTS, RESUMED, STREAMS, Scenario, TRANSFER,
+    BASIC_BROWSER, FILES, HANDSHAKES, HTTP3, HYBRID_HANDSHAKES, MOSTLY_IDLE, OTHER_BROWSER, PLAIN,
+    PostQuantum, REQUESTS, RESUMED, STREAMS, Scenario, TRANSFER,
 };
 use steal::CpuTimes;
 use tail::Tail;
@@ -156,8 +156,8 @@ enum Benchmark {
     Resumed,
     /// Small responses on kept-alive connections, HTTP/1.1 and HTTP/2.
     Requests,
-    /// A browser's GETs and POSTs, gzip, 1,000 connections and small responses, with JSON logs,
-    /// compared with the faster of nginx and HAProxy.
+    /// A browser's GETs and POSTs, gzip, 1,000 and 10,000 connections and small responses, with
+    /// JSON logs, compared with the faster of nginx and HAProxy.
     Traffic,
     /// The p99 of handshakes and of a browser's requests, at 60% of the slowest server's maximum.
     Latency,
@@ -230,7 +230,9 @@ impl Benchmark {
             Self::Handshakes => HYBRID_HANDSHAKES.iter().chain(&HANDSHAKES).collect(),
             Self::Resumed => RESUMED.iter().collect(),
             Self::Requests => REQUESTS.iter().collect(),
-            Self::Traffic => browser_scenarios().chain(&REQUESTS).chain(&PLAIN).collect(),
+            Self::Traffic => {
+                browser_scenarios().chain([&MOSTLY_IDLE]).chain(&REQUESTS).chain(&PLAIN).collect()
+            }
             Self::Latency => BASIC_BROWSER.iter().chain([&HANDSHAKES[0]]).collect(),
             Self::Http3 => HTTP3.iter().chain([&HANDSHAKES[0], &REQUESTS[1]]).collect(),
             Self::Transfer => TRANSFER.iter().collect(),
@@ -288,10 +290,10 @@ impl Benchmark {
             Self::Abuse | Self::Idle | Self::Memory => {
                 &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-bench-clients"]
             }
-            Self::Instructions | Self::Routes | Self::Traffic | Self::Latency => {
+            Self::Instructions | Self::Routes | Self::Latency => {
                 &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest"]
             }
-            Self::Streams => {
+            Self::Streams | Self::Traffic => {
                 &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest", "hsm-bench-clients"]
             }
             Self::Kms => &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-kms", "hsm-bench-clients"],

@@ -199,7 +199,13 @@ impl Settings<'_> {
     /// Adapts the settings to a scenario of `traffic`.
     pub(crate) fn for_traffic(self, scenario: &Scenario) -> Self {
         let service = if scenario.is_plain() { Service::PlainHttp } else { Service::Https };
-        Self { service, json_log: true, application: scenario.is_browser(), ..self }
+        Self {
+            service,
+            json_log: true,
+            application: scenario.is_browser(),
+            many_idle_connections: scenario.idle_connections() > 0,
+            ..self
+        }
     }
 }
 

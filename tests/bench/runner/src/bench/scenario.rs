@@ -45,7 +45,8 @@ pub(crate) enum Driver {
     /// `hsm-bench-clients http3`: like h2load, with quinn and `rounds` requests on each stream.
     Http3 { connections: u16, streams: u16, rounds: u64 },
     /// A browser's requests to the application: wrk for HTTP/1.1, and h2load for HTTP/2.
-    Browser { path: &'static str, connections: u16, requests: Requests },
+    /// Another client keeps `idle` more connections open.
+    Browser { path: &'static str, connections: u16, idle: u16, requests: Requests },
 }
 
 /// The methods and the protocol of a browser's requests.
@@ -123,7 +124,7 @@ impl Scenario {
         connections: u16,
         requests: Requests,
     ) -> Self {
-        let driver = Driver::Browser { path, connections, requests };
+        let driver = Driver::Browser { path, connections, idle: 0, requests };
         Self { name, title, unit: Unit::Requests, driver, site: Site::P256, goals: &[] }
     }
 
@@ -147,6 +148,14 @@ impl Scenario {
             | Driver::Http3 { connections, .. }
             | Driver::Browser { connections, .. } => connections,
             Driver::Handshakes { .. } | Driver::Connections => 0,
+        }
+    }
+
+    /// Returns the number of further connections, which are idle after one request.
+    pub(crate) fn idle_connections(&self) -> u16 {
+        match self.driver {
+            Driver::Browser { idle, .. } => idle,
+            _ => 0,
         }
     }
 
@@ -352,6 +361,20 @@ pub(crate) static OTHER_BROWSER: [Scenario; 7] = [
         Requests::Get,
     ),
 ];
+
+pub(crate) static MOSTLY_IDLE: Scenario = Scenario {
+    name: "mostly-idle",
+    title: "GET, 2 kB, HTTP/1.1, 10,000 connections of which 100 are active",
+    unit: Unit::Requests,
+    driver: Driver::Browser {
+        path: "/shop/2k.html",
+        connections: 100,
+        idle: 9900,
+        requests: Requests::Get,
+    },
+    site: Site::P256,
+    goals: &[],
+};
 
 pub(crate) static HTTP3: [Scenario; 2] = [
     Scenario {

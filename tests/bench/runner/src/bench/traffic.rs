@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use super::Bench;
+use super::bench_clients::BenchClients;
 use super::client::{self, Client, LoadResult};
 use super::cores::Cores;
 use super::interval::Interval;
@@ -21,7 +22,7 @@ use super::results::{Comparison, Measurement, ServerResults, median};
 use super::scenario::Scenario;
 use super::upstream::Upstream;
 use xtask::error::Error;
-use xtask::process::output_of;
+use xtask::process::{HelperProgram, output_of};
 
 const TURN: Duration = Duration::from_millis(250);
 
@@ -41,6 +42,8 @@ pub(super) fn run(
     root: &Path,
     cores: &Cores,
 ) -> Result<(), Error> {
+    // Child processes inherit the limit.
+    keycore_files::raise_open_files(u64::MAX);
     let mut results = bench.empty_results(root);
     for scenario in scenarios {
         // A new testbed for each scenario also keeps the access logs small.
@@ -49,6 +52,7 @@ pub(super) fn run(
         let client =
             Client::new(programs, settings.scratch, bench.concurrency_or_default(), cores)?;
         let mut peers = bench.start_servers(&settings)?;
+        let _idle = open_idle_connections(scenario, &peers, &BenchClients { programs, cores })?;
         let time = Duration::from_secs(bench.seconds.into()) * bench.rounds.into();
         let mut comparison = compare(scenario, &client, &mut peers, settings.upstream, time)?;
         if scenario.is_compressed() {
@@ -66,6 +70,25 @@ pub(super) fn run(
         println!("written: {}", path.display());
     }
     Ok(())
+}
+
+/// Opens the scenario's idle connections to each server. Dropping the result closes them.
+fn open_idle_connections(
+    scenario: &Scenario,
+    peers: &[Peer],
+    clients: &BenchClients<'_>,
+) -> Result<Vec<HelperProgram>, Error> {
+    let mut holders = Vec::new();
+    if scenario.idle_connections() == 0 {
+        return Ok(holders);
+    }
+    let count = scenario.idle_connections().to_string();
+    for peer in peers {
+        let mut holder = clients.start_client(peer, "idle", &["--count", &count])?;
+        holder.read_line()?;
+        holders.push(holder);
+    }
+    Ok(holders)
 }
 
 /// Measures each server for about `time` in total.

@@ -111,13 +111,19 @@ fn configuration(
     let application = if settings.application { application(upstream) } else { String::new() };
     let max_rate = settings.admitted_rate.map_or(String::new(), |it| format!("maxsslrate {it}\n"));
     let backlog = settings.limited_backlog().map_or(String::new(), |it| format!("backlog {it}\n"));
+    // HAProxy reserves two descriptors for each connection, but an idle one needs only one.
+    let (connections, idle) = if settings.many_idle_connections {
+        ("maxconn 19000\nno strict-limits", "timeout http-keep-alive 1h\n")
+    } else {
+        ("maxconn 4096", "")
+    };
     format!(
-        "global\n  nbthread {threads}\n  maxconn 4096\n{max_rate}\
+        "global\n  nbthread {threads}\n  {connections}\n{max_rate}\
          log {log} format raw local0 info\n  {tuning}\n\
          ssl-default-bind-curves {groups}\n\
          ssl-default-bind-ciphers ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256\n\
          ssl-default-bind-ciphersuites TLS_AES_128_GCM_SHA256\n\
-         defaults\n{mode}\n{site}  log global\n  option dontlognull\n  timeout connect 10s\n\
+         defaults\n{mode}\n{idle}{site}log global\n  option dontlognull\n  timeout connect 10s\n\
          frontend tls\n  bind {address} ssl {certificates}{alpn} ssl-min-ver \
          TLSv1.2\n{quic}{backlog}  default_backend origin\n{log_format}{application}\
          backend origin\n  server origin {upstream}\n",
