@@ -15,7 +15,7 @@ use std::thread;
 use std::time::Duration;
 
 use hsm_hosts::tool::find;
-use hsm_hosts::{Host, Network, namespaces};
+use hsm_hosts::{Host, LinkShape, Network, namespaces};
 use serde_json::{Map, json};
 
 use super::cores::{Cores, version_of};
@@ -38,6 +38,9 @@ const SERVERS: [(&str, Server); 5] = [
     ("haproxy", Server::Haproxy),
     ("caddy", Server::Caddy),
 ];
+
+/// The link whose results are plotted.
+pub(super) const SLOW_LINK_SHAPE: LinkShape = SLOW.shape;
 
 const FIREFOX: &str = "firefox";
 
