@@ -165,12 +165,10 @@ fn a_blank_machine_serves_the_site_after_the_documented_restore() {
     let steps = page::steps(&[BACKUP_PAGE], RESTORE);
     assert!(steps.len() <= 5 && steps.iter().all(|step| matches!(step, Step::Command(_))));
     new.run("cp -p /etc/saved/identity.txt /root").success();
-    let install = "cd target/release; install -t /usr/local/bin hsm hsm-engine hsm-proxy";
     let transcript = new.follow_doc_section(
         &[BACKUP_PAGE],
         RESTORE,
         &[
-            ("apt install ./*_amd64.deb", install),
             ("hsm-….age", "/etc/saved/backup.age --timeout 100"),
             ("hsm-config", "/etc/saved/hsm-config"),
             ("identity.txt", "/root/identity.txt"),
