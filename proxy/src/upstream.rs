@@ -6,6 +6,7 @@
 
 mod accounting;
 mod addresses;
+mod attempts;
 mod balance;
 mod body;
 mod broadcast;
@@ -37,6 +38,7 @@ mod no_response;
 mod own_listeners;
 mod pool;
 mod probe;
+mod recovery;
 mod relayed;
 mod resolve;
 mod restart;
@@ -54,7 +56,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use http::header::{AUTHORIZATION, COOKIE, HOST};
+use http::header::HOST;
 use http::{HeaderMap, Response};
 use hyper::client::conn::http1::Builder as Http1Builder;
 use tokio::time::Instant;
@@ -82,14 +84,16 @@ pub(crate) use relayed::{RelayedClient, RelayedServer};
 pub(crate) use send::Outgoing;
 pub(crate) use stream::{Resettable, Stream};
 
-use accounting::{is_deliberate_drop, record_failure};
+use accounting::{AttemptResult, account};
+use attempts::{Attempts, Choice};
 use balance::{Affinity, Balancer};
 use budget::RetryBudget;
 use endpoint::Rank;
 use fallback::Fallback;
-use group::{Server, Sticky};
+use group::Server;
 use pool::Pool;
-use retry::{Alternatives, Outcome, Retries, Step};
+use recovery::Recovery;
+use retry::Step;
 use server_pools::{Pinned, ServerPools};
 
 /// Maximum size of the read and write buffers of an upstream connection.
@@ -250,16 +254,6 @@ enum Session {
 }
 
 impl Tried {
-    /// Returns the last response that was retried, or else `failure`.
-    #[cold]
-    fn give_up(
-        &mut self,
-        failure: ForwardError,
-        record: Option<&UpstreamRecord>,
-    ) -> Result<(UpstreamResponse, Option<String>), ForwardError> {
-        Ok((self.fallbacks.pop().ok_or(failure)?.deliver(record)?, None))
-    }
-
     /// Records that the address of `pool` failed.
     fn add(&mut self, server: &ServerPools, pool: &Rc<Pool>, failure: &ForwardError) {
         self.pools.push(Rc::clone(pool));
@@ -310,7 +304,7 @@ impl Upstreams {
     /// Sends a client's request to a server of `upstream`, and waits for the head of the response.
     /// Dropping the future closes the connection.
     ///
-    /// If a server does not respond, another one is tried, as far as [`Retries`] allows. This
+    /// If a server does not respond, another one is tried, as far as [`retry`] allows. This
     /// requires that the server has not processed the request, or that the request is idempotent
     /// (RFC 9110, section 9.2.2) and has no body or a stored one. If the only server is
     /// unreachable, the request [waits for it](restart).
@@ -338,184 +332,51 @@ impl Upstreams {
         let upstream = named.as_ref().unwrap_or(upstream);
         let group = self.group(upstream);
         group.budget.deposit();
-        let path = outgoing.request.uri().path_and_query().cloned();
         if upstream.balance == Balance::Hash {
             outgoing.write_forwarded();
         }
-        let headers = outgoing.request.headers();
-        let has_session = headers.contains_key(COOKIE) || headers.contains_key(AUTHORIZATION);
-        let by_cookie = upstream.sticky(headers);
         let login = self.authenticated_server(&group, client);
-        let affinity = Affinity {
-            hash: upstream.hash_of(headers, client.remote.ip()),
-            sticky_server: login.map(|login| login.0).or(by_cookie.map(|sticky| sticky.server)),
-        };
-        let mut tried = Tried::default();
-        if let Some(((server, _), sticky)) = login.zip(by_cookie)
-            && server != sticky.server
-            && group.servers[sticky.server].is_up()
-        {
-            tried.session = Session::Healthy;
-        }
-        let mut retries = Retries::new(upstream.retries, self.settings.response);
-        let mut last_error = ForwardError::NoServer;
+        let mut attempts =
+            Attempts::new(upstream, &group, &self.settings, client, &outgoing, login, record);
         'choose: loop {
-            if group.needs_first_check(upstream, &tried) {
-                Box::pin(group.await_first_check(upstream, &mut tried, self.settings.connect))
-                    .await;
-            }
-            let addresses: usize = group.servers.iter().map(|server| server.update().max(1)).sum();
-            let Some(index) = group.choose(upstream, affinity, &tried) else {
-                Group::log_if_no_server(upstream, &last_error);
-                return tried.give_up(last_error, record);
-            };
-            let server = &group.servers[index];
-            if server.is_unresolved() {
-                if let Some(record) = record {
-                    record.begin(&server.server.url.to_string().into());
+            // The futures of the rare paths are boxed, or every request would need memory for them.
+            let target = match attempts.choose() {
+                Choice::Ready(target) => target,
+                Choice::Pending(event) => {
+                    Box::pin(attempts.wait_for(event, &self.settings)).await;
+                    continue;
                 }
-                // This is rare, so the future is boxed.
-                if let Err(failure) = Box::pin(server.resolve()).await {
-                    last_error = failure;
-                    tried.servers.push(index);
-                }
-                tried.preferred = Some(index);
-                continue;
-            }
-            let cookie = by_cookie.filter(|sticky| sticky.server == index);
-            let pinned = match (login, cookie) {
-                (Some((server, pinned)), _) if server == index => Some(pinned),
-                (_, Some(sticky)) => Some(sticky.address.map_or(Pinned::Oldest, Pinned::Address)),
-                _ => (upstream.sticky_cookie.is_some() && server.is_one_host())
-                    .then_some(Pinned::Oldest),
+                Choice::Exhausted => return attempts.give_up(),
             };
-            let Some(pool) = &server.choose(upstream.balance, affinity.hash, pinned, &tried.pools)
-            else {
-                tried.servers.push(index);
-                continue;
-            };
-            let has_other = tried.pools.len() + 1 < addresses;
-            if let Some(record) = record {
-                record.begin(&pool.url);
-            }
             let mut response = loop {
-                let trace = record.and_then(UpstreamRecord::trace);
-                let settings = &self.settings;
+                let trace = attempts.record.and_then(UpstreamRecord::trace);
                 let sending = send::send(
-                    pool,
-                    settings,
+                    &target.pool,
+                    &self.settings,
                     client,
                     outgoing,
-                    &retries,
-                    has_other,
+                    &attempts.retries,
+                    target.has_other,
                     (trace, on_hint),
                 );
-                let mut error = match sending.await {
+                let error = match sending.await {
                     Ok(response) => {
-                        pool.endpoint().health.succeeded();
-                        // Statuses count only now: a URL that fails everywhere must eject none.
-                        for Fallback { pool, status, .. } in &tried.fallbacks {
-                            let failure = ForwardError::UpstreamStatus(*status);
-                            record_failure(upstream, pool, &failure, path.as_ref(), true);
-                        }
+                        account(&attempts, &target, AttemptResult::Answered(response.0.status()));
                         break response;
                     }
                     Err(error) => error,
                 };
-                let endpoint = pool.endpoint();
-                let leads_here = |it: Sticky| it.address.is_none_or(|hash| hash == endpoint.hash);
-                if tried.pools.is_empty() && cookie.is_some_and(leads_here) {
-                    let has_failed = error.failure.affects_health();
-                    tried.session = if has_failed { Session::Failed } else { Session::Healthy };
-                }
-                server.update();
-                tried.add(server, pool, &error.failure);
-                let has_sibling = server.has_untried(&tried.pools);
-                let falls_back = has_sibling && error.outcome == Outcome::Unreachable;
-                let others = Alternatives {
-                    has_any: has_other || has_sibling,
-                    has_healthy: group.has_alternative(upstream, &tried),
-                    has_sibling,
-                    may_restart: upstream.members.len() == 1,
-                };
-                let mut step = group.with_budget(upstream, &error.failure, |budget| {
-                    retries.decide(error.outcome, error.replay(), others, budget, Instant::now())
-                });
-                if step == Step::AwaitRestart {
-                    let deadline = &mut tried.restart_deadline;
-                    let wait =
-                        server.restart_queue.wait(pool.server(), deadline, self.settings.connect);
-                    step = if Box::pin(wait).await { step } else { Step::Stop };
-                }
-                let has_waited = tried.restart_deadline.is_some();
-                let is_routine = endpoint.is_standby() || endpoint.is_gone() || has_waited;
-                let path = path.as_ref();
-                let is_deliberate = is_deliberate_drop(pool, &error.failure);
-                // Scanners have no session, so this is a handler that crashes.
-                if is_deliberate && has_session && step != Step::Resend {
-                    endpoint.error_rate.failed(&error.failure);
-                }
-                if let Some(record) = record {
-                    record.is_deliberate_drop.set(is_deliberate && !has_session);
-                }
-                match (step, error.response.take()) {
-                    (Step::Stop, Some(response)) => {
-                        if let Some(progress) = error.outgoing.and_then(|it| it.progress) {
-                            progress.release_body();
-                        }
-                        break response;
+                match Box::pin(attempts.recover(&target, error, &self.settings)).await {
+                    Recovery::Resend(again) => outgoing = again,
+                    Recovery::ChooseAgain(again) => {
+                        outgoing = again;
+                        continue 'choose;
                     }
-                    (_, Some(response)) => {
-                        tried.fallbacks.push(Box::pin(Fallback::read(pool, response)).await);
-                    }
-                    (Step::Resend, _) => drop(tried.pools.pop()),
-                    (Step::AwaitRestart, _) => tried.pools.clear(),
-                    _ if falls_back && is_routine => {}
-                    _ => record_failure(upstream, pool, &error.failure, path, addresses > 1),
-                }
-                // Without a retry, nothing would expose a server that crashes on POST requests.
-                if is_deliberate
-                    && step == Step::Stop
-                    && group.has_alternative(upstream, &tried)
-                    && upstream.members.iter().all(|it| !it.is_backup)
-                {
-                    endpoint.health.blame();
-                }
-                match error.outgoing.filter(|_| step != Step::Stop).and_then(Outgoing::rewind) {
-                    Some(again) => outgoing = again,
-                    None => return tried.give_up(error.failure, record),
-                }
-                if step == Step::FailOver {
-                    tried.preferred = falls_back.then_some(index);
-                    tried.dropped_by = is_deliberate.then(|| Rc::clone(pool));
-                    last_error = error.failure;
-                }
-                if step != Step::Resend {
-                    continue 'choose;
+                    Recovery::Deliver(response) => break response,
+                    Recovery::GiveUp => return attempts.give_up(),
                 }
             };
-            if let Some(latency) = record.and_then(|record| record.answered(response.0.status())) {
-                pool.response_times.observe(latency);
-            }
-            response.1.path = path;
-            let status = response.0.status();
-            pool.count_response(status);
-            // A backup may be a maintenance page, which answers everything.
-            if let Some(other) = &tried.dropped_by
-                && status.is_success()
-                && !upstream.members[index].is_backup
-            {
-                other.endpoint().health.blame();
-                if !has_session {
-                    other.endpoint().error_rate.failed(&last_error);
-                }
-            }
-            let is_error = || status.is_server_error() || send::is_listed(pool, status);
-            let cookie = match tried.session {
-                Session::Healthy => None,
-                Session::Failed if is_error() => None,
-                _ => new_cookie(upstream, index, server, pool, cookie, client),
-            };
+            let cookie = attempts.finish(&target, &mut response, client);
             return Ok((response, cookie));
         }
     }
@@ -571,23 +432,4 @@ impl Upstreams {
         groups.insert(Arc::as_ptr(shared), Rc::clone(&group));
         group
     }
-}
-
-/// Returns the `Set-Cookie` value for the address of `pool`, unless the client's `cookie` for the
-/// server at `index` leads there already.
-fn new_cookie(
-    upstream: &ServerGroup,
-    index: usize,
-    server: &ServerPools,
-    pool: &Pool,
-    cookie: Option<Sticky>,
-    client: &ClientConnection,
-) -> Option<String> {
-    upstream.sticky_cookie.as_ref()?;
-    let hash = pool.endpoint().hash;
-    let address = (!server.is_one_host()).then_some(hash);
-    if cookie.is_some_and(|sticky| [address, Some(hash)].contains(&sticky.address)) {
-        return None;
-    }
-    upstream.set_cookie(Sticky { server: index, address }, client.is_https())
 }
