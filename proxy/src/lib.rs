@@ -8,6 +8,7 @@
 mod access;
 mod acme;
 mod admin;
+mod atomic_file;
 mod boxed;
 mod capacity;
 mod certs;

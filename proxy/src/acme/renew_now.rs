@@ -1,8 +1,6 @@
 //! Requests a renewal from the running proxy, and reads its outcome.
 
-use std::fs::Permissions;
-use std::io::{self, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,6 +15,7 @@ use super::error::printable;
 use super::site::ATTEMPT_TIMEOUT;
 use super::state::{Progress, SiteFiles};
 use super::{file_poll_interval, fingerprint, random_fraction};
+use crate::atomic_file::{self, Access, Durability};
 use crate::certs::chain::{Chain, ChainError};
 use crate::config::{Config, SiteSettings};
 use crate::signing::SharedObjects;
@@ -175,13 +174,10 @@ pub(crate) fn ordering_site<'a>(config: &'a Config, site: &'a SiteSettings) -> &
 /// Creates the file of a request. Follows no link in its place, because the caller may be root.
 fn write_request(files: &SiteFiles, id: &str) -> Result<(), RenewError> {
     let path = files.request_file();
-    let write = || -> io::Result<()> {
-        let mut file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(&path))?;
-        file.as_file().set_permissions(Permissions::from_mode(0o644))?;
-        file.write_all(id.as_bytes())?;
-        file.persist(&path).map(drop).map_err(|error| error.error)
-    };
-    write().map_err(|source| RenewError::Unwritable { path, source })
+    match atomic_file::replace(&path, id.as_bytes(), Access::Public, Durability::Unsynced) {
+        Ok(_) => Ok(()),
+        Err(source) => Err(RenewError::Unwritable { path, source }),
+    }
 }
 
 /// Makes a site of the cluster due, like `hsm site renew`.

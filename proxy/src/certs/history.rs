@@ -1,16 +1,16 @@
 //! Remembers the served chains and the operator's acceptances in `served` below `acme.state-dir`,
 //! so that a restart does not bring in a refused replacement.
 
-use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime};
-use std::{fmt, fs, thread};
+use std::{fmt, fs, io, thread};
 
 use rustls::sign::CertifiedKey;
 
+use crate::atomic_file::{self, Access, Durability};
 use crate::certs::chain::Chain;
 use crate::config::HostPattern;
 use crate::file_io;
@@ -238,9 +238,6 @@ fn write(path: &Path, content: &str) -> io::Result<()> {
     replace(path, content)
 }
 
-/// Follows no link in the file's place, because the caller may be root.
 fn replace(path: &Path, content: &str) -> io::Result<()> {
-    let mut file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(path))?;
-    file.write_all(content.as_bytes())?;
-    file.persist(path).map(drop).map_err(|error| error.error)
+    atomic_file::replace(path, content.as_bytes(), Access::Private, Durability::Unsynced).map(drop)
 }

@@ -2,20 +2,19 @@
 
 use std::borrow::Cow;
 use std::convert::Infallible;
-use std::fs;
-use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use std::{fs, io};
 
 use keycore_files::FileStamp;
 use serde::{Deserialize, Serialize};
-use tempfile::NamedTempFile;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::client::MAX_REPLY_LEN;
+use crate::atomic_file::{self, Access, Durability};
 use crate::config::{Config, ConfigError, ControlSettings, Document};
 use crate::file_io;
 use crate::process::reload::{Controlled, Reloader};
@@ -121,10 +120,7 @@ impl Store {
 
 /// Replaces a file atomically, and creates its directory if necessary.
 fn replace(path: &Path, content: &[u8]) -> io::Result<FileStamp> {
-    let directory = path.parent().unwrap_or(path);
-    fs::create_dir_all(directory)?;
-    let mut file = NamedTempFile::new_in(directory)?;
-    file.write_all(content)?;
-    file.as_file().sync_all()?;
-    Ok(FileStamp::from(&file.persist(path)?.metadata()?))
+    fs::create_dir_all(path.parent().unwrap_or(path))?;
+    let file = atomic_file::replace(path, content, Access::Private, Durability::Synced)?;
+    Ok(FileStamp::from(&file.metadata()?))
 }
