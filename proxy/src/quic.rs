@@ -13,6 +13,8 @@ mod port;
 mod presence;
 mod socket;
 mod streams;
+#[cfg(test)]
+mod tests;
 mod transport;
 mod window;
 

@@ -1,6 +1,7 @@
 //! HTTP/3: what it shares with TCP, handshakes that wait, floods of handshakes, and the drain.
 
 mod bad_clients;
+mod padding;
 mod streams;
 
 use std::future::Future;

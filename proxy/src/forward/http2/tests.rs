@@ -9,6 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::task::{spawn_local, yield_now};
 
 use super::frames::{self, ACK, END_HEADERS, END_STREAM, write_frame};
+use super::tracker::INITIAL_WINDOW;
 use super::*;
 use crate::forward::tests::{Proxy, on_worker, read_request, upstream_with};
 use crate::peers::connection::Protocol;
@@ -183,6 +184,26 @@ async fn read_frames_until(
         if is_last(head[3], head[4]) {
             return (kinds, payload);
         }
+    }
+}
+
+/// `replay::resume` requests at least twice the initial window, so that h2 announces it.
+#[tokio::test]
+async fn h2_announces_a_doubled_connection_window_but_no_small_increase() {
+    for (window, is_announced) in [(INITIAL_WINDOW + 1000, false), (2 * INITIAL_WINDOW, true)] {
+        let (mut io, server_io) = tokio::io::duplex(4096);
+        let opening = [frames::PREFACE, &frame(frames::SETTINGS, 0, 0, &[])].concat();
+        io.write_all(&opening).await.unwrap();
+        let mut builder = builder(&Limits::default());
+        builder.initial_connection_window_size(window);
+        let mut connection = builder.handshake::<_, Bytes>(server_io).await.unwrap();
+        let cx = &mut Context::from_waker(std::task::Waker::noop());
+        assert!(connection.poll_closed(cx).is_pending());
+        // The answer to this ping follows everything that the first poll has written.
+        io.write_all(&frame(frames::PING, 0, 0, &[0; 8])).await.unwrap();
+        assert!(connection.poll_closed(cx).is_pending());
+        let (kinds, _) = read_frames_until(&mut io, |kind, _| kind == frames::PING).await;
+        assert_eq!(kinds.contains(&frames::WINDOW_UPDATE), is_announced, "{window}");
     }
 }
 

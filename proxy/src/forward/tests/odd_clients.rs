@@ -139,6 +139,20 @@ fn a_refused_head_is_answered_with_the_reason() {
     });
 }
 
+/// With the default `limits.header-bytes`, such a head is too long before its target is.
+#[test]
+fn a_target_that_is_too_long_for_hyper_is_answered_with_the_reason() {
+    on_worker(async {
+        let (upstream, _) = mock_upstream(OK).await;
+        let limits = Limits { header_bytes: 128 * 1024, ..Limits::default() };
+        let proxy = Proxy::limited(upstream, &Timeouts::default(), &limits);
+        let path = "x".repeat(65_534);
+        let answer = proxy.raw(format!("GET /{path} HTTP/1.1\r\nHost: example.org\r\n\r\n")).await;
+        assert!(answer.starts_with("HTTP/1.1 414 "), "{answer}");
+        assert!(answer.ends_with("longer than 65,534 bytes\n"), "{answer}");
+    });
+}
+
 #[test]
 fn a_broken_chunk_is_answered_with_the_reason() {
     on_worker(async {

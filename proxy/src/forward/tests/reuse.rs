@@ -55,6 +55,39 @@ fn an_upstream_connection_is_reused_only_after_a_certain_end() {
     });
 }
 
+/// The surplus bytes come with the response, or when the connection gets another request.
+#[test]
+fn surplus_bytes_after_a_chunked_upload_reach_no_later_client() {
+    let [_, upload] = REQUESTS;
+    on_worker(async {
+        for surplus in [STRAY, ""] {
+            let response = format!("{}{surplus}", DOUBTFUL[0]).leak();
+            for later in REQUESTS {
+                let proxy = Proxy::to(server(response).await);
+                for request in [upload, later] {
+                    let answer = send(&proxy, request).await;
+                    assert_eq!(status(&answer), 200, "{answer}");
+                    assert!(!answer.contains("Accepted"), "{answer}");
+                }
+            }
+        }
+    });
+}
+
+/// If hyper reports the length again, `restore_content_length` would duplicate it, and can go.
+#[test]
+fn hyper_ignores_and_hides_a_content_length_beside_transfer_encoding() {
+    on_worker(async {
+        let stream = TcpStream::connect(server(DOUBTFUL[0]).await).await.unwrap();
+        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.unwrap();
+        spawn_local(connection);
+        let response = sender.send_request(get("/")).await.unwrap();
+        assert_eq!(response.headers()["transfer-encoding"], "chunked");
+        assert_eq!(response.headers().get("content-length"), None);
+        assert_eq!(text(response).await, "");
+    });
+}
+
 /// The proxy keeps only the first 128 KiB that hyper reads.
 #[test]
 fn long_heads_hide_no_length_and_prevent_no_reuse() {

@@ -2,8 +2,13 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::task::Waker;
 
+use rustls::crypto::aws_lc_rs;
+use rustls::pki_types::PrivatePkcs8KeyDer;
+use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio_rustls::TlsAcceptor;
 
 use super::*;
 
@@ -221,4 +226,75 @@ async fn closed_wrapper_discards_writes_and_fails_reads() {
         handshake_io.read(&mut [0; 8]).await.unwrap_err().kind(),
         io::ErrorKind::ConnectionAborted
     );
+}
+
+/// The assumptions of `is_final_flight` about rustls and tokio-rustls.
+#[test]
+fn rustls_finishes_a_flight_before_it_reads_and_writes_tickets_during_the_handshake() {
+    const HANDSHAKE: u8 = 22;
+    const CHANGE_CIPHER_SPEC: &[u8] = b"\x14\x03\x03\x00\x01\x01";
+    let cx = &mut Context::from_waker(Waker::noop());
+    let (mut client, acceptor) = rustls_peers();
+    let socket = Socket {
+        reads: [next_flight(&mut client), CHANGE_CIPHER_SPEC].into(),
+        // The socket accepts the start of the flight, and then blocks.
+        write_limits: [100].into_iter().chain([0; 16]).collect(),
+        ..Socket::default()
+    };
+    let mut accept = acceptor.accept(socket);
+    assert!(Pin::new(&mut accept).poll(cx).is_pending());
+    let socket = accept.get_mut().unwrap();
+    assert_eq!(socket.writes.concat().len(), 100, "the flight is incomplete");
+    assert_eq!(socket.reads, [CHANGE_CIPHER_SPEC], "nothing is read during a flight");
+
+    socket.write_limits.clear();
+    assert!(Pin::new(&mut accept).poll(cx).is_pending());
+    let socket = accept.get_mut().unwrap();
+    let flight = std::mem::take(&mut socket.writes).concat();
+    assert_eq!(flight[0], HANDSHAKE);
+    receive(&mut client, &flight);
+    assert_eq!(client.tls13_tickets_received(), 0);
+
+    socket.reads.push_back(next_flight(&mut client));
+    let Poll::Ready(Ok(stream)) = Pin::new(&mut accept).poll(cx) else { panic!("no handshake") };
+    let [tickets] = &stream.get_ref().0.writes[..] else { panic!("not exactly one write") };
+    assert_eq!(tickets[0], APPLICATION_DATA);
+    receive(&mut client, tickets);
+    assert_ne!(client.tls13_tickets_received(), 0);
+}
+
+fn rustls_peers() -> (ClientConnection, TlsAcceptor) {
+    let provider = Arc::new(aws_lc_rs::default_provider());
+    let identity = rcgen::generate_simple_self_signed(["a.example".to_owned()]).unwrap();
+    let mut roots = RootCertStore::empty();
+    roots.add(identity.cert.der().clone()).unwrap();
+    let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    let key = PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());
+    let server = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(vec![identity.cert.der().clone()], key.into())
+        .unwrap();
+    let client = ClientConnection::new(Arc::new(client), "a.example".try_into().unwrap());
+    (client.unwrap(), Arc::new(server).into())
+}
+
+fn next_flight(client: &mut ClientConnection) -> &'static [u8] {
+    let mut flight = Vec::new();
+    while client.wants_write() {
+        client.write_tls(&mut flight).unwrap();
+    }
+    flight.leak()
+}
+
+fn receive(client: &mut ClientConnection, mut flight: &[u8]) {
+    while !flight.is_empty() {
+        client.read_tls(&mut flight).unwrap();
+        client.process_new_packets().unwrap();
+    }
 }
