@@ -7,6 +7,7 @@
 mod binary;
 mod catalog;
 mod conditions;
+mod pinned;
 mod plan;
 mod programs;
 mod requirement;
@@ -43,6 +44,9 @@ pub(crate) struct Test {
     /// Include the manual tests that match NAME. They are in neither tier.
     #[arg(long, requires = "names", conflicts_with = "remaining")]
     manual: bool,
+    /// Run the tests of the proxy's assumptions about the crates that Cargo.toml pins.
+    #[arg(long, conflicts_with_all = ["names", "all", "remaining", "manual"])]
+    pinned: bool,
     /// Print the selected tests and their requirements. Installs and runs nothing.
     #[arg(long)]
     list: bool,
@@ -62,6 +66,10 @@ impl Test {
     }
 
     pub(crate) fn run(&self) -> Result<(), Error> {
+        if self.pinned {
+            let names = pinned::TESTS.iter().copied().map(str::to_owned).collect();
+            return Self { names, pinned: false, ..*self }.run();
+        }
         let start = Instant::now();
         let workspace = Workspace::find()?;
         let first_tier_names = self.first_tier_names(&workspace);
