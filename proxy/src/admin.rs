@@ -252,7 +252,7 @@ fn page() -> Response<Full<Bytes>> {
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-    if let Ok(policy) = HeaderValue::from_str(&page::CONTENT_SECURITY_POLICY) {
+    if let Ok(policy) = HeaderValue::from_bytes(page::CONTENT_SECURITY_POLICY.as_bytes()) {
         headers.insert(CONTENT_SECURITY_POLICY, policy);
     }
     response

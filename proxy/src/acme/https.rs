@@ -161,7 +161,7 @@ impl HttpsClient {
             .map_err(io::Error::other)?;
         let host = url.uri().authority().map_or("", |authority| authority.as_str());
         let headers = request.headers_mut();
-        headers.insert(HOST, HeaderValue::from_str(host).map_err(io::Error::other)?);
+        headers.insert(HOST, HeaderValue::from_bytes(host.as_bytes()).map_err(io::Error::other)?);
         headers.insert(USER_AGENT, http_client::AGENT);
         headers.insert(ACCEPT, HeaderValue::from_static("*/*"));
         if request.method() == Method::POST {

@@ -259,7 +259,9 @@ impl Explainer {
         connection.is_forwarded_https =
             has_tls || (is_balancer && balancers.is_https(&parts.headers));
         let authority = url.authority().map_or("", |authority| authority.as_str());
-        parts.headers.extend(HeaderValue::from_str(authority).ok().map(|value| (HOST, value)));
+        parts
+            .headers
+            .extend(HeaderValue::from_bytes(authority.as_bytes()).ok().map(|value| (HOST, value)));
         let mut info = RequestInfo::new(&connection, authority, site.name());
         info.identity = settings.client_auth.map(|_| ClientIdentity::anonymous());
         let mut head = match ForgeryFilter::new(balancers, peer).apply(Box::new(parts)) {
@@ -327,8 +329,8 @@ fn url(text: &str) -> Result<Uri, UsageError> {
 
 fn header(text: &str) -> Result<(HeaderName, HeaderValue), UsageError> {
     let (name, value) = text.split_once(':').ok_or(UsageError::Header)?;
-    let header: (HeaderName, _) =
-        name.parse().ok().zip(value.trim().parse().ok()).ok_or(UsageError::Header)?;
+    let value = HeaderValue::from_bytes(value.trim().as_bytes());
+    let header: (HeaderName, _) = name.parse().ok().zip(value.ok()).ok_or(UsageError::Header)?;
     if header.0 == HOST { Err(UsageError::Host) } else { Ok(header) }
 }
 

@@ -144,7 +144,7 @@ fn subrequest(
         ("x-real-ip", &client.connection.remote.ip().to_canonical().to_string()),
     ] {
         let name = HeaderName::from_static(name);
-        let value = HeaderValue::from_str(value)
+        let value = HeaderValue::from_bytes(value.as_bytes())
             .map_err(|_| ForwardError::BadRequest("the path is not valid"))?;
         subrequest.set(name, value);
     }
@@ -180,7 +180,9 @@ async fn send(
     }
     headers::detach(&mut head.headers);
     head.version = Version::HTTP_11;
-    if let Some(cookie) = sticky_cookie.and_then(|cookie| HeaderValue::try_from(cookie).ok()) {
+    if let Some(cookie) =
+        sticky_cookie.and_then(|cookie| HeaderValue::from_bytes(cookie.as_bytes()).ok())
+    {
         head.headers.append(SET_COOKIE, cookie);
     }
     let limit = client.forwarder.timeouts.upstream_response;

@@ -566,7 +566,8 @@ async fn to_upstream(
     } else if let Some(deadline) = deadline {
         response = response.map(|source| source.with_deadline(deadline));
     }
-    if let Some(cookie) = cookie.and_then(|cookie| HeaderValue::try_from(cookie).ok()) {
+    if let Some(cookie) = cookie.and_then(|cookie| HeaderValue::from_bytes(cookie.as_bytes()).ok())
+    {
         response.headers_mut().append(SET_COOKIE, cookie);
     }
     if policy.buffers_responses && buffering::response::is_allowed(response.headers()) {

@@ -63,7 +63,8 @@ pub(super) fn to_https(
     let status = Redirect::permanent_status(&request.method);
     let mut response = text_response(status, format!("{status}: {location}\n").into(), has_body);
     let invalid = |_| ForwardError::BadRequest("the request target is not a path");
-    response.headers_mut().insert(LOCATION, HeaderValue::try_from(location).map_err(invalid)?);
+    let location = HeaderValue::from_bytes(location.as_bytes()).map_err(invalid)?;
+    response.headers_mut().insert(LOCATION, location);
     Ok(response)
 }
 
@@ -92,6 +93,13 @@ fn location(host: &str, port: u16, uri: Uri) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_target_in_utf8_is_redirected() {
+        let request = http::Request::get("/grüße").body(()).unwrap().into_parts().0;
+        let response = to_https("a.example", 443, &request, false).unwrap();
+        assert_eq!(response.headers()[LOCATION].as_bytes(), "https://a.example/grüße".as_bytes());
+    }
 
     #[test]
     fn location_is_the_same_url_over_https() {

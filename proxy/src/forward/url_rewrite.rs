@@ -215,7 +215,7 @@ fn changed(
     value: Option<&HeaderValue>,
     change: impl Fn(&str) -> Option<String>,
 ) -> Option<HeaderValue> {
-    change(std::str::from_utf8(value?.as_bytes()).ok()?)?.try_into().ok()
+    change(std::str::from_utf8(value?.as_bytes()).ok()?)?.into_bytes().try_into().ok()
 }
 
 /// Applies `change` to each target of each `Link` header (RFC 8288, section 3).
@@ -280,10 +280,10 @@ mod tests {
         route: Option<&Route>,
     ) -> String {
         let mut headers = HeaderMap::new();
-        headers.insert(name, HeaderValue::from_str(value).unwrap());
+        headers.insert(name, HeaderValue::from_bytes(value.as_bytes()).unwrap());
         UrlRewriter { site, is_https: true, route, host_header: None }
             .rewrite_response(&mut headers, &server.parse().unwrap());
-        headers[name].to_str().unwrap().to_owned()
+        String::from_utf8(headers[name].as_bytes().to_vec()).unwrap()
     }
 
     #[test]
@@ -301,6 +301,7 @@ mod tests {
             ("localhost:8443", "http://localhost:3000/", "https://localhost:8443/"),
             ("a.example", "http://A.example/x", "https://a.example/x"),
             ("a.example", "http://a.example", "https://a.example"),
+            ("a.example", "http://a.example/grüße", "https://a.example/grüße"),
             ("a.example", "http://127.0.0.1:3000/x", "https://a.example/x"),
             ("a.example", "HTTP://a.example:3000/x", "https://a.example/x"),
             ("[2001:db8::1]:8443", "http://[2001:db8::1]/x", "https://[2001:db8::1]:8443/x"),

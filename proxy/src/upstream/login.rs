@@ -248,7 +248,7 @@ mod tests {
     #[test]
     fn credentials_are_classified_by_their_token() {
         let classify = |value: &str| {
-            let value = HeaderValue::from_str(value).unwrap();
+            let value = HeaderValue::from_bytes(value.as_bytes()).unwrap();
             Credentials::from_headers(&HeaderMap::from_iter([(AUTHORIZATION, value)]))
         };
         let in_spnego = BASE64.encode(b"\x60\x48\x06\x06+\x06\x01\x05\x05\x02NTLMSSP\0\x01\0\0\0");

@@ -158,7 +158,7 @@ impl FromStr for Realm {
 
     fn from_str(text: &str) -> Result<Self, InvalidAccessSetting> {
         let escaped = text.replace('\\', "\\\\").replace('"', "\\\"");
-        HeaderValue::try_from(format!("Basic realm=\"{escaped}\""))
+        HeaderValue::from_bytes(format!("Basic realm=\"{escaped}\"").as_bytes())
             .map(|challenge| Self { challenge })
             .map_err(|_| InvalidAccessSetting("a realm can't have control characters".to_owned()))
     }

@@ -56,7 +56,7 @@ impl FromStr for CookiePath {
 }
 
 fn split(text: &str) -> Option<(&str, &str)> {
-    HeaderValue::from_str(text).ok()?;
+    HeaderValue::from_bytes(text.as_bytes()).ok()?;
     text.split_once(':').map(|(key, value)| (key.trim(), value.trim()))
 }
 

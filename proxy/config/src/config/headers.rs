@@ -75,7 +75,7 @@ impl Hsts {
     #[doc(hidden)]
     pub fn value(&self) -> HeaderValue {
         let text = String::from_utf8_lossy(self.0.as_bytes()).replace(char::is_whitespace, " ");
-        HeaderValue::from_str(text.trim()).unwrap_or_else(|_| self.0.clone())
+        HeaderValue::from_bytes(text.trim().as_bytes()).unwrap_or_else(|_| self.0.clone())
     }
 
     pub(super) fn warning(&self) -> Option<String> {
@@ -124,7 +124,7 @@ impl FromStr for AddedField {
         let unconditional = name.strip_prefix("on-success ");
         let is_for_success = unconditional.is_some();
         let RemovedField(name) = unconditional.map_or(name, str::trim_start).parse()?;
-        let value = HeaderValue::from_str(value.trim()).map_err(|_| {
+        let value = HeaderValue::from_bytes(value.trim().as_bytes()).map_err(|_| {
             invalid("the value contains characters that are not allowed in a header")
         })?;
         Ok(Self { name, value, is_for_success })
@@ -169,7 +169,7 @@ impl FromStr for Hsts {
         {
             return Err(invalid());
         }
-        HeaderValue::from_str(text).map(Self).map_err(|_| invalid())
+        HeaderValue::from_bytes(text.as_bytes()).map(Self).map_err(|_| invalid())
     }
 }
 

@@ -33,7 +33,7 @@ impl HostHeader {
         let authority: Authority = text.parse().ok()?;
         let is_plain =
             text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._:[]".contains(&byte));
-        let value = HeaderValue::from_str(text).ok()?;
+        let value = HeaderValue::from_bytes(text.as_bytes()).ok()?;
         let has_port = authority.host().len() < text.len();
         let is_host = !authority.host().is_empty() && (!has_port || authority.port_u16().is_some());
         (is_plain && is_host).then_some(Self(value))

@@ -65,7 +65,7 @@ impl FromStr for MediaType {
         {
             return Err(invalid());
         }
-        let value = HeaderValue::from_str(value.trim()).map_err(|_| invalid())?;
+        let value = HeaderValue::from_bytes(value.trim().as_bytes()).map_err(|_| invalid())?;
         Ok(Self { extensions: extensions.into(), value: Some(value) })
     }
 }

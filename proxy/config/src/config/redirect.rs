@@ -53,7 +53,7 @@ impl Redirect {
         let written = address.contains('$').then(|| Box::new(template.clone()));
         let example = example(template.parts());
         let uri = Uri::from_str(&example).map_err(|_| SYNTAX_HINT)?;
-        HeaderValue::from_str(address).map_err(|_| SYNTAX_HINT)?;
+        HeaderValue::from_bytes(address.as_bytes()).map_err(|_| SYNTAX_HINT)?;
         if example.starts_with('/') && !example.starts_with("//") {
             return Ok(Self { address: template, keeps_path: false, kind, written });
         }

@@ -35,6 +35,20 @@ fn a_site_is_three_lines() {
 }
 
 #[test]
+fn settings_that_become_headers_may_have_utf8() {
+    for keys in [
+        "to = 'redirect:https://b.example/grüße'",
+        "to = 'http://b'\nbasic-auth = '/users'\nbasic-auth-realm = 'Büro'",
+        "to = 'http://b'\nadd-headers = ['X-Place: Büro']",
+        "to = 'http://b'\ncookie-paths = ['/büro/: /']",
+        "to = 'files:/www'\nmedia-types = ['txt: text/plain; title=ü']",
+    ] {
+        let site = format!("[[site]]\nhost = 'a.example'\ncert = '/c.pem'\n{keys}");
+        assert_eq!(Config::parse(&site).err().map(|error| error.to_string()), None, "{keys}");
+    }
+}
+
+#[test]
 fn unknown_keys_are_refused_with_line_and_suggestion() {
     let text = error("[proxy]\nlisten = [\"127.0.0.1:1\"]\n[timeouts]\nhandshke = \"1s\"\n");
     assert!(text.starts_with("configuration:4:1: unknown key `handshke`"), "{text}");

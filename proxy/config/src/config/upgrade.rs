@@ -48,7 +48,7 @@ impl FromStr for UpgradeProtocol {
                 "it would let requests bypass this proxy's rules: clients negotiate HTTP/2 with \
                  ALPN",
             )),
-            _ => HeaderValue::from_str(text)
+            _ => HeaderValue::from_bytes(text.as_bytes())
                 .map(Self)
                 .map_err(|_| invalid("it is not a valid header value")),
         }

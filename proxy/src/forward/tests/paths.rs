@@ -141,6 +141,17 @@ fn the_service_is_asked_about_a_tried_or_rewritten_file() {
 }
 
 #[test]
+fn the_service_is_asked_about_a_target_in_utf8() {
+    on_worker(async {
+        let fixture = Fixture::new().await;
+        let (service, asked) = mock_upstream("HTTP/1.1 204 OK\r\n\r\n").await;
+        let site = format!("to = 'ROOT' | forward-auth = 'http://{service}/'");
+        fixture.check(&site, &[], &[("/a.txt?q=ä", "a.txt")]).await;
+        assert_eq!(values(&asked.all().concat(), "x-forwarded-uri"), ["/a.txt?q=ä"]);
+    });
+}
+
+#[test]
 fn a_rewritten_path_has_the_checks_of_its_file() {
     on_worker(async {
         let fixture = Fixture::new().await;

@@ -169,7 +169,7 @@ mod tests {
             LoadBalancers { header: name.clone(), ..LoadBalancers::from_settings(&settings) };
         let mut headers = HeaderMap::new();
         for value in values {
-            headers.append(&name, HeaderValue::from_str(value).unwrap());
+            headers.append(&name, HeaderValue::from_bytes(value.as_bytes()).unwrap());
         }
         balancers.client(&headers).map(|address| address.to_string())
     }

@@ -65,7 +65,8 @@ impl HeaderRules {
             return;
         }
         let template = field.template();
-        let value = if let Some(value) = template.constant().and_then(|it| it.try_into().ok()) {
+        let constant = template.constant().map(|it| HeaderValue::from_bytes(it.as_bytes()));
+        let value = if let Some(Ok(value)) = constant {
             Value::Fixed(value)
         } else {
             templates.0.push((template, field.name == SET_COOKIE));

@@ -120,7 +120,7 @@ fn client_supplied_text_is_escaped() {
 
 #[test]
 fn characters_that_reorder_or_hide_text_are_escaped() {
-    let agent = HeaderValue::from_str("\u{e9}\u{202e}\u{200b}\u{e0041}").unwrap();
+    let agent = HeaderValue::from_bytes("\u{e9}\u{202e}\u{200b}\u{e0041}".as_bytes()).unwrap();
     let json = line(&entry("/", None, Some(&agent)), Entry::json);
     assert!(json.contains("\"\u{e9}\\u202e\\u200b\\udb40\\udc41\""), "{json}");
 }

@@ -38,7 +38,7 @@ pub(super) fn read(path: &Path) -> Result<HeaderMap, TracesError> {
             continue;
         }
         let field = line.split_once(':').and_then(|(name, value)| {
-            let mut value = HeaderValue::from_str(value.trim()).ok()?;
+            let mut value = HeaderValue::from_bytes(value.trim().as_bytes()).ok()?;
             value.set_sensitive(true);
             Some((name.trim().parse::<HeaderName>().ok()?, value))
         });

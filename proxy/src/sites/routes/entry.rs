@@ -107,7 +107,9 @@ impl RouteEntry {
             && selector.path_match != PathMatch::Exact
             && !prefix.is_empty();
         Self {
-            forwarded_prefix: HeaderValue::from_str(&prefix).ok().filter(|_| is_stripped),
+            forwarded_prefix: HeaderValue::from_bytes(prefix.as_bytes())
+                .ok()
+                .filter(|_| is_stripped),
             prefix_copies: PerWorker::default(),
             route,
             selector,
