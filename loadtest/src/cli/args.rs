@@ -140,8 +140,8 @@ pub struct DrillArgs {
     /// --max-latency.
     #[arg(long, help_heading = "Limits")]
     baseline: bool,
-    /// Maximum time for a killed engine to serve again [default: 2s, plus 20 times the worst latency
-    /// before the kill]
+    /// Maximum time for a killed engine to serve again [default: 2s, plus 20 times the worst
+    /// latency before the kill]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, help_heading = "Limits")]
     pub max_restart: Option<Duration>,
     /// Do not ask for confirmation. Only `hsm-proxy drill` asks.

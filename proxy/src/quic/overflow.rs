@@ -75,8 +75,8 @@ impl<E: Clone + From<io::ErrorKind>> Overflow<E> {
         }
     }
 
-    /// Reads the stream to its end, and moves to a file what the reader does not take. Without space
-    /// for that, the upload waits, and holds the connection's credit.
+    /// Reads the stream to its end, and moves to a file what the reader does not take. Without
+    /// space for that, the upload waits, and holds the connection's credit.
     pub(super) async fn fill(
         &self,
         storage: &Rc<SpoolStorage>,

@@ -422,8 +422,8 @@ impl Shared {
     }
 }
 
-/// Restores the `Content-Length` that hyper removes beside `Transfer-Encoding`, from the first bytes
-/// of the response. A response with both has no certain end, so its connection must not be reused.
+/// Restores the `Content-Length` that hyper removes beside `Transfer-Encoding`, from the first
+/// bytes of the response. With both, its end is uncertain, so its connection must not be reused.
 fn restore_content_length<B>(response: &mut Response<B>, received: &[u8]) {
     // With HEAD, the reader does not judge the framing.
     let parsed = HeadReader::new(&Method::HEAD).push(received, &mut None, &mut Vec::new());

@@ -36,7 +36,7 @@ impl HyperInterim {
         let (sender, hints) = mpsc::channel(MAX_HINTS);
         let count = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&count);
-        // If the channel is full, the receiver is already woken and has all the hints that it needs.
+        // If the channel is full, the receiver is already woken and has enough hints.
         hyper::ext::on_informational(request, move |response| {
             if check_count(counted.fetch_add(1, Relaxed) + 1).is_err() {
                 let _ = sender.try_send(None);

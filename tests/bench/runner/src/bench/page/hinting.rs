@@ -1,4 +1,4 @@
-//! An upstream that sends Early Hints, and then takes its time for the document. nginx does neither.
+//! An upstream that sends Early Hints, and then delays the document. nginx does neither.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
