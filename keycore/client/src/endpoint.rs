@@ -262,6 +262,8 @@ mod tests {
         for text in [
             "/run/hsm-engine/engine-0.sock",
             "tcp://hsm.example:2223",
+            // Without the dot, the resolver would try its search domains first.
+            "tcp://hsm.example.:2223",
             "tcp://192.0.2.7:2224",
             "tcp://[2001:db8::7]:2225",
         ] {
