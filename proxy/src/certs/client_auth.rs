@@ -34,6 +34,9 @@ use verifier::Verifier;
 
 pub(crate) use revocation::ListError;
 
+/// A name in `client-names` that matches no certificate, because an empty list admits every name.
+pub(crate) const NOBODY: &str = "\0";
+
 /// The digest of [`ClientCertificates::refuse_all`].
 const REFUSE_ALL_DIGEST: [u8; 32] = [0xff; 32];
 

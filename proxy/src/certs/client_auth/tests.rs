@@ -42,7 +42,7 @@ fn accepted(
 
 #[test]
 fn pinned_version_1_and_ca_certificates_are_accepted() {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let old = version_1(&key, "old");
     let own = self_signed_ca(&key, "own", &[]);
     let other = self_signed_ca(&key, "other", &[]);
@@ -51,8 +51,24 @@ fn pinned_version_1_and_ca_certificates_are_accepted() {
 }
 
 #[test]
+fn a_certificate_with_the_name_that_stands_for_nobody_is_refused() {
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let anchors = directory.path().join("ca.pem");
+    for (name, is_accepted) in [("alice", true), (super::NOBODY, false)] {
+        let own = self_signed_ca(&key, name, &[]);
+        fs::write(&anchors, pem("CERTIFICATE", &own)).unwrap();
+        let names = [name.to_owned()];
+        let files = FileLoader::default();
+        let clients =
+            ClientCertificates::load(ClientAuth::Require, &anchors, &[], &names, false, &files);
+        assert_eq!(clients.unwrap().accepts(&[own]), is_accepted, "{name:?}");
+    }
+}
+
+#[test]
 fn all_anchors_are_read_despite_bom_or_missing_newline() {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let [one, other] = ["one", "other"].map(|name| self_signed_ca(&key, name, &[]));
     let [first, second] = [&one, &other].map(|der| pem("CERTIFICATE", der));
     for file in [format!("\u{feff}{first}{second}"), first.trim_end().to_owned() + &second] {
@@ -67,7 +83,7 @@ fn all_anchors_are_read_despite_bom_or_missing_newline() {
 
 #[test]
 fn revoked_certificate_and_version_1_crl_are_rejected() {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let certificate = version_1(&key, "old"); // its serial number is 7
     let now = OffsetDateTime::now_utc();
     let crl_of = |name: &str, serial: u64| {
@@ -146,7 +162,7 @@ fn the_newest_lists_decide_also_for_an_intermediate_among_the_anchors() {
         }
         params
     };
-    let key = || KeyPair::generate().unwrap();
+    let key = || KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let root = rcgen::CertifiedIssuer::self_signed(params(1), key()).unwrap();
     let middle = rcgen::CertifiedIssuer::signed_by(params(2), key(), &root).unwrap();
     let client = params(3).signed_by(&key(), &middle).unwrap();

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use super::probe::Purpose;
 use super::{Comparison, Owner, SiteWithRoutes, add_missing};
+use crate::certs::client_auth::NOBODY;
 use crate::certs::served::SiteCertificates;
 use crate::config::{
     ClientAuth, Config, Destination, Fallback, Network, RouteRule, SiteSettings, UpstreamSettings,
@@ -326,6 +327,7 @@ fn admits_nobody_new(
             Some(old_rule) => is_kept(old_rule) && has_same_effect(rule, old_rule),
             None if rule.to.is_some() => true,
             None if rule.rewrite().is_some() || rule.rewrite_uri().is_some() => false,
+            None if has_request_headers(rule) => false,
             // A new route may take requests from any other.
             None => exposes_no_more(&new, &old) && old_rules.iter().all(is_kept),
         };
@@ -336,11 +338,16 @@ fn admits_nobody_new(
     previous.next().is_none()
 }
 
+fn has_request_headers(rule: &RouteRule) -> bool {
+    !rule.add_request_headers.is_empty() || !rule.append_request_headers.is_empty()
+}
+
 /// Whether two routes with the same conditions win the same requests, and pass them on alike.
 fn has_same_effect(new: &RouteRule, old: &RouteRule) -> bool {
     // A route's own `to` is held back together with its headers.
     let keeps_headers = new.to.is_some()
-        || old.add_request_headers.iter().all(|it| new.add_request_headers.contains(it));
+        || (new.add_request_headers == old.add_request_headers
+            && new.append_request_headers == old.append_request_headers);
     keeps_headers
         && new.skip_patterns == old.skip_patterns
         && new.first == old.first
@@ -368,9 +375,6 @@ fn exposes_no_more(new: &SiteSettings, old: &SiteSettings) -> bool {
 
 /// Returns the `client-names` that both lists admit. An empty list admits every name.
 fn common_names(new: &[String], old: &[String]) -> Vec<String> {
-    /// No certificate has this name.
-    const NOBODY: &str = "\0";
-
     if new.is_empty() || old.is_empty() {
         return [new, old].concat();
     }
@@ -461,7 +465,19 @@ mod tests {
         let old = config("", "", header);
         let (old, old_rules) = old.sites_with_routes().next().unwrap();
         let own = format!("{header}\nto = 'files:/a'");
-        for (open, may_keep) in [(header, true), ("", false), (&own, false)] {
+        let added = "add-request-headers = ['X-Role: guest', 'X-Token: new']";
+        let appended = format!("{header}\nappend-request-headers = ['X-Token: new']");
+        let new_route = format!(
+            "{header}\n[[route]]\nsite = 'a'\npath = '/new'\nbasic-auth = '/users'\n{added}"
+        );
+        for (open, may_keep) in [
+            (header, true),
+            ("", false),
+            (&own, false),
+            (added, false),
+            (&appended, false),
+            (&new_route, false),
+        ] {
             let mut new = config("", "", open);
             new.sites[0].to = "http://c".parse().unwrap();
             let (new, rules) = new.sites_with_routes().next().unwrap();
