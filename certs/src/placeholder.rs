@@ -35,7 +35,7 @@ mod tests {
 
     #[test]
     fn placeholder_contains_the_key_and_subject() {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let key = SubjectKey::from_spki(&rcgen::PublicKeyData::subject_public_key_info(&key));
         let subject = Subject { common_name: Some("disk".parse().unwrap()), organization: None };
         let validity = Validity::starting(OffsetDateTime::now_utc(), Days::new(1).unwrap());

@@ -140,9 +140,13 @@ pub(crate) fn load(options: &TargetOptions, limit: LoadLimit) -> Load {
 fn server_config(directory: &TempDir, behaviour: Behaviour) -> ServerConfig {
     let mut ca = CertificateParams::new(["localhost".to_owned()]).unwrap();
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate().unwrap()).unwrap();
+    let ca = CertifiedIssuer::self_signed(
+        ca,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    )
+    .unwrap();
     std::fs::write(directory.path().join("ca.pem"), ca.pem()).unwrap();
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let leaf =
         CertificateParams::new(["localhost".to_owned()]).unwrap().signed_by(&key, &ca).unwrap();
     let builder =
@@ -158,7 +162,10 @@ fn server_config(directory: &TempDir, behaviour: Behaviour) -> ServerConfig {
         return builder.with_single_cert(vec![ca.der().clone()], key).unwrap();
     }
     if behaviour == Behaviour::WrongKey {
-        let other = PrivateKeyDer::try_from(KeyPair::generate().unwrap().serialize_der()).unwrap();
+        let other = PrivateKeyDer::try_from(
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_der(),
+        )
+        .unwrap();
         let other = builder.crypto_provider().key_provider.load_private_key(other).unwrap();
         // rustls doesn't check that the key belongs to the certificate.
         let mismatched = CertifiedKey::new(vec![leaf.der().clone()], other);

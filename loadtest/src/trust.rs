@@ -185,14 +185,16 @@ mod tests {
 
     #[test]
     fn a_pinned_certificate_needs_no_issuer_but_a_valid_name_and_dates() {
-        let ca_key = KeyPair::generate().unwrap();
+        let ca_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut ca = CertificateParams::new(Vec::new()).unwrap();
         ca.distinguished_name.push(DnType::CommonName, "an issuer that is not given");
         let issuer = Issuer::new(ca, &ca_key);
         let issued = |change: fn(&mut CertificateParams)| {
             let mut parameters = CertificateParams::new(vec!["a.example".to_owned()]).unwrap();
             change(&mut parameters);
-            let signed = parameters.signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap();
+            let signed = parameters
+                .signed_by(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), &issuer)
+                .unwrap();
             CertificateDer::from(signed.der().to_vec())
         };
         let good = issued(|_| ());

@@ -112,7 +112,8 @@ mod tests {
 
     #[test]
     fn a_key_with_another_public_key_is_rejected() {
-        let [own, other] = [(); 2].map(|()| KeyPair::generate().unwrap());
+        let [own, other] =
+            [(); 2].map(|()| KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
         let mut forged = own.serialize_der();
         let start = forged.len() - own.der_bytes().len();
         assert_eq!(&forged[start..], own.der_bytes());
@@ -127,7 +128,7 @@ mod tests {
 
     #[test]
     fn a_file_must_have_exactly_one_key() {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         for text in [String::new(), key.public_key_pem(), key.serialize_pem().repeat(2)] {
             assert_eq!(PrivateKey::from_pem(text.as_bytes()).err(), Some(ContentError::InvalidKey));
         }

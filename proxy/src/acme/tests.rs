@@ -79,7 +79,7 @@ async fn untrusted_ca_is_rejected() {
 #[test]
 fn certificate_id_matches_the_rfc_example() {
     // RFC 9773, section 4.1.
-    let issuer_key = rcgen::KeyPair::generate().unwrap();
+    let issuer_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut issuer = rcgen::CertificateParams::default();
     let identifier =
         data_encoding::HEXLOWER.decode(b"69885b6b87464041e1b37b847ba0ae2cde01c8d4").unwrap();
@@ -89,7 +89,9 @@ fn certificate_id_matches_the_rfc_example() {
     parameters.serial_number =
         Some(rcgen::SerialNumber::from_slice(&[0x00, 0x87, 0x65, 0x43, 0x21]));
     parameters.use_authority_key_identifier_extension = true;
-    let certificate = parameters.signed_by(&rcgen::KeyPair::generate().unwrap(), &issuer).unwrap();
+    let certificate = parameters
+        .signed_by(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), &issuer)
+        .unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), certificate.pem()).unwrap();
     let chain = Chain::load(file.path()).unwrap();

@@ -45,7 +45,7 @@ fn unknown_issuer() -> Error {
 
 #[test]
 fn only_the_exact_certificate_is_accepted_while_valid() {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let [one, other] = [version_1(&key, "a.test"), self_signed_ca(&key, "a.test", &["a.test"])];
     let pinned = PinnedCertificates::new([&one]);
     let in_year =
@@ -77,7 +77,7 @@ fn only_the_exact_certificate_is_accepted_while_valid() {
 #[test]
 fn a_certificate_for_another_purpose_is_not_accepted() {
     use ExtendedKeyUsagePurpose::{Any, ClientAuth, ServerAuth};
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     for (usages, for_clients, for_servers) in [
         (vec![], true, true),
         (vec![Any], true, true),
@@ -97,7 +97,7 @@ fn a_certificate_for_another_purpose_is_not_accepted() {
 
 #[test]
 fn common_name_is_used_only_without_alternative_names() {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     for (common, alternative, name, expected) in [
         ("a.test", &[][..], "a.test", true),
         ("A.test", &[], "a.TEST", true),

@@ -177,7 +177,9 @@ mod tests {
         params.distinguished_name = rcgen::DistinguishedName::new();
         params.distinguished_name.push(DnType::OrganizationName, "Example \u{e9}");
         params.distinguished_name.push(DnType::CommonName, "mallory,O=admins ");
-        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        let certificate = params
+            .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+            .unwrap();
         let mut headers = HeaderMap::new();
         ClientIdentity::from_chain(&AdmittedChain::for_test(&[certificate.der().clone()]))
             .write(&mut headers);

@@ -53,7 +53,7 @@ fn required_client_certificate_is_enforced() {
 #[test]
 fn pinned_self_signed_certificate_is_accepted() {
     let directory = tempfile::tempdir().unwrap();
-    let key = Arc::new(rcgen::KeyPair::generate().unwrap());
+    let key = Arc::new(rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     let mut parameters = rcgen::CertificateParams::new(Vec::new()).unwrap();
     parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     parameters.distinguished_name.push(rcgen::DnType::CommonName, "carol");

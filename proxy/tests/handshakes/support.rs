@@ -197,7 +197,7 @@ impl TestProxy {
         not_after: SystemTime,
         is_lost: bool,
     ) -> PublicKey {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         self.keys.add(&key, host, Signing::Immediate);
         let spki = rcgen::PublicKeyData::subject_public_key_info(&key);
         if is_lost {

@@ -21,7 +21,7 @@ use crate::fixture::{Daemon, TIMEOUT};
 const PASSWORD: &[u8] = b"a password of a test";
 
 fn ca() -> (Issuer<'static, KeyPair>, rcgen::Certificate) {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(rcgen::DnType::CommonName, "CA of a test");
@@ -38,7 +38,7 @@ fn a_confined_engine_serves_other_machines_once_the_cluster_has_a_certificate() 
     ));
     let (issuer, anchor) = ca();
     let path = |name: &str| daemon.env().path(name);
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::new(vec!["proxy-1".to_owned()]).unwrap();
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     fs::write(path("ca.pem"), anchor.pem()).unwrap();

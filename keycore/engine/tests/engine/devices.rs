@@ -172,7 +172,8 @@ fn the_event_loop_verifies_a_supplied_signature_and_authorizes_it_again() {
 #[test]
 fn a_bound_user_gets_no_software_key_by_any_other_way() {
     let mut setup = Setup::bound(Attributes::TLS_BOUND.set(Attribute::Sign, true));
-    let pkcs8 = rcgen::KeyPair::generate().unwrap().serialize_der();
+    let pkcs8 =
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_der();
     let import = || {
         let GenerateKey { idempotency_key, template, .. } =
             generate(P256, Attributes::TLS_SERVER, "imported");

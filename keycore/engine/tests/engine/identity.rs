@@ -46,7 +46,7 @@ impl Ca {
 
     /// Returns an intermediate CA signed by this one.
     fn intermediate(&self) -> Self {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, "an intermediate CA");

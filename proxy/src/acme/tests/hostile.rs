@@ -147,7 +147,11 @@ async fn certificates_that_are_not_what_was_ordered_are_not_installed() {
             "the issued certificate is not for b.example",
         ),
         (
-            |good_ca| good_ca.chain(&KeyPair::generate().unwrap(), |_| {}).into(),
+            |good_ca| {
+                good_ca
+                    .chain(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), |_| {})
+                    .into()
+            },
             "the CA issued a certificate for a different key",
         ),
         (
@@ -183,7 +187,15 @@ async fn certificates_that_are_not_what_was_ordered_are_not_installed() {
             },
             "the issued certificate is not valid now",
         ),
-        (|_| KeyPair::generate().unwrap().serialize_pem().into(), "the issued certificate: "),
+        (
+            |_| {
+                KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+                    .unwrap()
+                    .serialize_pem()
+                    .into()
+            },
+            "the issued certificate: ",
+        ),
         (|_| vec![0xff; 1000], "the issued certificate: no valid PEM block"),
     ];
     for (issue, reason) in issue {

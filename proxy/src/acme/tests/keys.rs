@@ -86,7 +86,7 @@ impl CertificateKeys for MemoryKeys {
     ) -> Result<PublicKeyReply, Error> {
         assert_eq!(algorithm, KeyAlgorithm::P256);
         let number = self.generated.fetch_add(1, Ordering::Relaxed);
-        let pair = KeyPair::generate().unwrap();
+        let pair = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let spki = pair.subject_public_key_info();
         let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &spki);
         let info = KeyInfo {

@@ -241,7 +241,7 @@ impl GoodCa {
         let mut parameters = CertificateParams::default();
         parameters.distinguished_name.push(rcgen::DnType::CommonName, "authority");
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let root = parameters.self_signed(&key).unwrap().pem();
         let issuer = Issuer::new(parameters, key);
         let orders = AtomicUsize::new(0);
@@ -269,7 +269,7 @@ impl GoodCa {
         let mut intermediate = CertificateParams::default();
         intermediate.distinguished_name.push(rcgen::DnType::CommonName, "between");
         intermediate.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let intermediate_key = KeyPair::generate().unwrap();
+        let intermediate_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certified = intermediate.signed_by(&intermediate_key, &self.issuer).unwrap().pem();
         let issuing = Self {
             issuer: Issuer::new(intermediate, intermediate_key),

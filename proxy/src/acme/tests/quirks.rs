@@ -204,9 +204,12 @@ async fn chains_are_sorted() {
             format!(
                 "{site}{}{intermediate}{root}",
                 GoodCa::new()
-                    .chain(&KeyPair::generate().unwrap(), |params| {
-                        params.distinguished_name.push(DnType::CommonName, "else");
-                    })
+                    .chain(
+                        &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+                        |params| {
+                            params.distinguished_name.push(DnType::CommonName, "else");
+                        }
+                    )
                     .split_inclusive("-----END CERTIFICATE-----\n")
                     .next()
                     .unwrap()

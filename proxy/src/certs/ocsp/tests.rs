@@ -17,12 +17,17 @@ fn test_chain(serial: u8, extensions: Vec<CustomExtension>) -> TestChain {
     let mut ca = CertificateParams::default();
     ca.distinguished_name.push(rcgen::DnType::CommonName, "CA");
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let ca_key = KeyPair::generate().unwrap();
+    let ca_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let ca_certificate = ca.self_signed(&ca_key).unwrap();
     let mut leaf = CertificateParams::new(vec!["a.example".to_owned()]).unwrap();
     leaf.serial_number = Some(SerialNumber::from_slice(&[serial]));
     leaf.custom_extensions = extensions;
-    let leaf = leaf.signed_by(&KeyPair::generate().unwrap(), &Issuer::new(ca, ca_key)).unwrap();
+    let leaf = leaf
+        .signed_by(
+            &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+            &Issuer::new(ca, ca_key),
+        )
+        .unwrap();
     let chain = vec![leaf.der().clone(), ca_certificate.der().clone()];
     TestChain { chain, pem: leaf.pem() + &ca_certificate.pem() }
 }

@@ -113,7 +113,7 @@ impl Ca {
         params.subject_alt_names.push(rcgen::SanType::Rfc822Name("ops@a.test".try_into().unwrap()));
         params.use_authority_key_identifier_extension = true;
         params.not_after = OffsetDateTime::now_utc() + Duration::days(days);
-        self.sign(&params, &KeyPair::generate().unwrap()).pem()
+        self.sign(&params, &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()).pem()
     }
 
     fn certify(&self, ca: &Self, edit: Edit) -> String {
@@ -126,7 +126,11 @@ impl Ca {
             Plain => {}
             Missing => return String::new(),
             ExpiredTwin => return self.certify(ca, Expired) + &self.certify(ca, Plain),
-            Rekeyed => return self.sign(&params, &KeyPair::generate().unwrap()).pem(),
+            Rekeyed => {
+                return self
+                    .sign(&params, &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+                    .pem();
+            }
             BadSignature => {
                 let mut der = self.sign(&params, &ca.key).der().to_vec();
                 *der.last_mut().unwrap() ^= 0x80;

@@ -38,9 +38,9 @@ fn generate_valid_for(names: &[&str], days: i64) -> TestChain {
         params.distinguished_name.push(rcgen::DnType::CommonName, name);
         params
     };
-    let root_key = KeyPair::generate().unwrap();
-    let intermediate_key = KeyPair::generate().unwrap();
-    let leaf_key = KeyPair::generate().unwrap();
+    let root_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+    let intermediate_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+    let leaf_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let root = ca("root").self_signed(&root_key).unwrap();
     let root_issuer = Issuer::new(ca("root"), &root_key);
     let intermediate = ca("intermediate").signed_by(&intermediate_key, &root_issuer).unwrap();
@@ -175,7 +175,13 @@ fn the_proof_accepts_the_right_key_only() {
     let scheme = SignatureScheme::EcdsaP256Sha256;
     verify(chain.spki(), scheme, b"message", &sign(&generated.leaf_key)).unwrap();
     verify(chain.spki(), scheme, b"another", &sign(&generated.leaf_key)).unwrap_err();
-    verify(chain.spki(), scheme, b"message", &sign(&KeyPair::generate().unwrap())).unwrap_err();
+    verify(
+        chain.spki(),
+        scheme,
+        b"message",
+        &sign(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()),
+    )
+    .unwrap_err();
     verify(chain.spki(), SignatureScheme::Ed25519, b"message", &sign(&generated.leaf_key))
         .unwrap_err();
 }

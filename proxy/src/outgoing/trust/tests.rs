@@ -57,7 +57,10 @@ fn handshake(
 
 #[test]
 fn a_pinned_certificate_requires_its_key_and_name() {
-    let [key, wrong_key] = [KeyPair::generate().unwrap(), KeyPair::generate().unwrap()];
+    let [key, wrong_key] = [
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    ];
     for version in [&TLS12, &TLS13] {
         for certificate in [
             self_signed_ca(&key, "x", &["a.test"]),
@@ -76,7 +79,7 @@ fn a_pinned_certificate_requires_its_key_and_name() {
 
 #[test]
 fn a_certificate_format_error_includes_advice() {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let other = self_signed_ca(&key, "other", &["a.test"]);
     for (certificate, reason) in [
         (self_signed_ca(&key, "x", &["a.test"]), "CA:TRUE"),

@@ -104,7 +104,9 @@ mod tests {
             let mut params = CertificateParams::default();
             params.distinguished_name = DistinguishedName::new();
             params.distinguished_name.push(DnType::CommonName, name);
-            let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+            let certificate = params
+                .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+                .unwrap();
             assert_eq!(common_name(certificate.der()).as_deref(), expected);
         }
     }

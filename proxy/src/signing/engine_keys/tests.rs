@@ -46,7 +46,7 @@ fn the_algorithm_is_read_from_the_public_key() {
 fn malformed_and_unsupported_public_keys_are_rejected() {
     let nonsense = SubjectPublicKeyInfoDer::from(vec![0x30, 0x03, 0x02, 0x01, 0x00]);
     assert_eq!(algorithm::from_spki(&nonsense), Err(KeyError::Malformed));
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut trailing = spki(&key).as_ref().to_vec();
     trailing.push(0);
     assert_eq!(
@@ -75,7 +75,9 @@ fn prefers_pss_and_chooses_only_offered_schemes() {
 
 #[test]
 fn blocking_signature_fails_without_an_engine() {
-    let key = keys().key(&spki(&rcgen::KeyPair::generate().unwrap())).unwrap();
+    let key = keys()
+        .key(&spki(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()))
+        .unwrap();
     let signer = key.choose_scheme(&[SignatureScheme::ECDSA_NISTP256_SHA256]).unwrap();
     assert_eq!(signer.scheme(), SignatureScheme::ECDSA_NISTP256_SHA256);
     let error = signer.sign(b"message").unwrap_err().to_string();
@@ -84,8 +86,8 @@ fn blocking_signature_fails_without_an_engine() {
 
 #[test]
 fn keys_are_matched_with_certificates_by_their_public_keys() {
-    let one = rcgen::KeyPair::generate().unwrap();
-    let other = rcgen::KeyPair::generate().unwrap();
+    let one = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+    let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let key = keys().key(&spki(&one)).unwrap();
     assert_eq!(key.public_key().unwrap(), spki(&one));
     assert_ne!(key.public_key().unwrap(), spki(&other));

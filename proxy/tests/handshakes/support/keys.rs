@@ -33,7 +33,7 @@ pub(crate) enum Signing {
 
 pub(super) fn key_pair(kind: &str) -> rcgen::KeyPair {
     match kind {
-        "p256" => rcgen::KeyPair::generate(),
+        "p256" => rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256),
         "p384" => rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384),
         "rsa" => {
             rcgen::KeyPair::generate_rsa_for(&rcgen::PKCS_RSA_SHA256, rcgen::RsaKeySize::_2048)

@@ -93,7 +93,7 @@ fn load_ca(directory: &Path) -> BenchResult<Issuer<'static, KeyPair>> {
     if let Ok(der) = fs::read(&key_file) {
         return Ok(Issuer::new(params, KeyPair::try_from(der)?));
     }
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     fs::write(directory.join("sites-ca.pem"), params.self_signed(&key)?.pem())?;
     fs::write(&key_file, key.serialize_der())?;
     Ok(Issuer::new(params, key))

@@ -26,7 +26,7 @@ struct Authority {
 
 impl Authority {
     fn new() -> Self {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let anchor = params.self_signed(&key).unwrap().der().to_vec();
@@ -34,7 +34,7 @@ impl Authority {
     }
 
     fn leaf(&self, usages: Vec<ExtendedKeyUsagePurpose>) -> (KeyPair, Vec<u8>) {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
         params.extended_key_usages = usages;
         let certificate = params.signed_by(&key, &self.issuer).unwrap().der().to_vec();

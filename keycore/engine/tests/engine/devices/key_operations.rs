@@ -38,7 +38,9 @@ fn sign(key: KeyId, algorithm: SignAlgorithm) -> SignExtended<'static> {
 }
 
 fn pkcs8() -> PlainKey {
-    PlainKey::Pkcs8(Secret::new(rcgen::KeyPair::generate().unwrap().serialize_der()))
+    PlainKey::Pkcs8(Secret::new(
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_der(),
+    ))
 }
 
 fn import() -> ImportKey {

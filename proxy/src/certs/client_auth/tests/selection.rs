@@ -30,11 +30,16 @@ fn params(name: &str, serial: u64) -> CertificateParams {
 }
 
 fn root() -> Ca {
-    Ca::self_signed(params("root", 1), KeyPair::generate().unwrap()).unwrap()
+    Ca::self_signed(
+        params("root", 1),
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    )
+    .unwrap()
 }
 
 fn issue(params: CertificateParams, issuer: &Ca) -> Ca {
-    Ca::signed_by(params, KeyPair::generate().unwrap(), issuer).unwrap()
+    Ca::signed_by(params, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), issuer)
+        .unwrap()
 }
 
 fn client(serial: u64, ca: &Ca) -> [CertificateDer<'static>; 2] {
@@ -154,7 +159,11 @@ fn crls_that_are_missing_are_reported() {
         assert_findings(&clients, &["critical: a client was refused"]);
     }
 
-    let pinned = Ca::self_signed(params("client", 7), KeyPair::generate().unwrap()).unwrap();
+    let pinned = Ca::self_signed(
+        params("client", 7),
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    )
+    .unwrap();
     let clients = load(&[&root, &pinned], &[list(&root, &[])]);
     assert!(clients.accepts(&[pinned.der().clone()]));
     assert!(!clients.accepts(&client(8, &pinned)));
