@@ -196,10 +196,10 @@ impl Uncovered {
         let quoted = Regex::new(r#""(\w+)"( =>| \||,| if)"#).unwrap();
         all.extend(quoted.captures_iter(&names).map(|found| format!("${}", &found[1])));
         all.extend(["$1", "$invalid_referer", "$request_filename", "$proxy_host"].map(Into::into));
-        // The first is only the proxy's.
-        all.retain(|it| {
-            it != "$escaped_request_uri" && !UNAVAILABLE.iter().any(|end| it.ends_with(end))
-        });
+        // nginx does not have these.
+        all.remove("$escaped_request_uri");
+        all.remove("$ssl_ja4");
+        all.retain(|it| !UNAVAILABLE.iter().any(|end| it.ends_with(end)));
         Self(all)
     }
 
