@@ -55,7 +55,16 @@ enum Get {
 
 impl Get {
     async fn send(proxy: &TestProxy, version: Version, path: &str) -> Self {
-        let request = Request::get(format!("https://{A}{path}"));
+        Self::send_with(proxy, version, path, ("user-agent", "test")).await
+    }
+
+    async fn send_with(
+        proxy: &TestProxy,
+        version: Version,
+        path: &str,
+        header: (&str, &str),
+    ) -> Self {
+        let request = Request::get(format!("https://{A}{path}")).header(header.0, header.1);
         if version == Version::Http3 {
             let connection = Client::new(proxy).over_quic().connect(A).await.unwrap();
             let mut stream = connection.begin(request).await.unwrap();
@@ -84,6 +93,29 @@ impl Get {
             |(name, value): (_, &http::HeaderValue)| format!("{name}: {}", value.to_str().unwrap());
         head.headers().iter().map(line).collect::<Vec<_>>().join("; ")
     }
+}
+
+#[test]
+fn clients_that_mistake_a_hint_for_the_response_get_none() {
+    block_on(async {
+        let mut upstream = ScriptedUpstream::start().await;
+        let proxy = proxy(&upstream.url(), "", "");
+        for (header, first_head) in [
+            (("user-agent", "okhttp/3.13.1"), "200"),
+            (("user-agent", "App/2 okhttp/4.9.0"), "200"),
+            (("user-agent", "Jetty/9.4.57"), "200"),
+            (("expect", "100-continue"), "200"),
+            (("user-agent", "curl/7.88.1"), "link: </a>"),
+        ] {
+            for version in VERSIONS {
+                let mut get = Get::send_with(&proxy, version, "/", header).await;
+                let mut exchange = upstream.request().await;
+                let response = OK.replace("OK", "OK\r\nConnection: close");
+                exchange.send(&(hint("Link: </a>") + &response)).await;
+                assert_eq!(get.next().await, first_head, "{header:?}");
+            }
+        }
+    });
 }
 
 #[test]

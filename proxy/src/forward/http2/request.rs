@@ -73,7 +73,7 @@ async fn serve(
         None => (ClientBody::default(), Continue::default()),
     };
     let response = {
-        let hints = HintQueue::default();
+        let hints = HintQueue::new(&head.headers);
         let mut exchange = pin!(exchange::exchange(Rc::clone(&client), (head, body), Some(&hints)));
         let mut is_first = true;
         let answered = if let Some(error) = closed {

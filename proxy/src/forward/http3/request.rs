@@ -189,7 +189,7 @@ async fn answer(
     let is_head = request.method() == Method::HEAD;
     let priority =
         Priority::from_request(request.headers(), &shared.order, || client.is_load_balancer());
-    let hints = HintQueue::default();
+    let hints = HintQueue::new(request.headers());
     let mut answer = pin!(exchange::exchange(client, exchange::split(request), Some(&hints)));
     let mut early_response = None;
     loop {

@@ -68,7 +68,9 @@ async def exchange(action, url, body, rate):
     stream = connection.send(headers, body)
     try:
         parts = connection.receive(stream)
-        status = dict((await anext(parts)).headers)[b":status"].decode()
+        status = "1xx"
+        while status.startswith("1"):
+            status = dict((await anext(parts)).headers)[b":status"].decode()
         return 3, status, await digest((part.data async for part in parts), rate)
     finally:
         del connection.streams[stream]
