@@ -2,7 +2,7 @@
 
 use super::{CertificateSource, Config, Plain};
 
-/// How validation treats a missing `cert` or `acme.terms-agreed`.
+/// How validation treats a missing `cert`, `acme.terms-agreed` or DNS setting for a wildcard.
 pub(super) enum Omissions<'a> {
     Reject,
     /// Accepts them, and adds a note about each kind to the list.
@@ -29,6 +29,19 @@ impl Omissions<'_> {
                 "the CA's terms → not needed; production needs `terms-agreed = true` in [acme]"
                     .to_owned(),
             );
+        }
+        for site in &mut config.sites {
+            let has_wildcard = site.host.iter().any(|host| host.wildcard_suffix().is_some());
+            let can_update_dns = site.acme.apply(&config.acme).can_update_dns();
+            if site.cert.is_acme() && has_wildcard && !can_update_dns {
+                site.cert = CertificateSource::Files(Vec::new());
+                site.acme = Default::default();
+                notes.push(format!(
+                    "a DNS record for {} → not needed; production needs `dns-tsig-key` or \
+                     `dns-program` in [acme]",
+                    site.name()
+                ));
+            }
         }
     }
 }

@@ -199,6 +199,10 @@ fn only_production_needs_a_certificate_and_the_terms() {
     dev.command("reload").success();
     assert_has(&dev.curl("https://b.test/"), "b.test");
     assert_has(&dev.output(), "production needs `terms-agreed = true`");
+    fs::write(project.join("proxy.toml"), site("*.c.test") + "cert = 'acme'\n").unwrap();
+    dev.command("reload").success();
+    assert_has(&dev.curl("https://www.c.test/"), "*.c.test");
+    assert_has(&dev.output(), "production needs `dns-tsig-key`");
 }
 
 #[test]
