@@ -29,6 +29,10 @@ impl ConfigError {
         let improved = unknown_key_hint(message)
             .or_else(|| array_of_tables_hint(text, span.as_ref()?))
             .or_else(|| {
+                let line = example::for_false_at(text, span.as_ref()?.start)?;
+                Some(format!("to turn this off, write {line}"))
+            })
+            .or_else(|| {
                 correction(text, span.clone()?, message, |changed| {
                     let Err(error) = file_order::parse(changed) else { return Ok(()) };
                     let message = error.message();
@@ -51,9 +55,13 @@ impl ConfigError {
         {
             message += &format!(" (key `{key}`)");
         }
-        if names_only_a_type
-            && let Some(line) = span.as_ref().and_then(|span| example::for_key_at(text, span.start))
-        {
+        let missing_key = error.message().strip_prefix("missing field `");
+        let example = span.as_ref().and_then(|span| match missing_key {
+            Some(key) => example::for_missing_key(text, span.start, key.trim_end_matches('`')),
+            None if names_only_a_type => example::for_key_at(text, span.start),
+            None => None,
+        });
+        if let Some(line) = example {
             message += &format!("; for example: {line}");
         }
         Self::at(text, span, message)

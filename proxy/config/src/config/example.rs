@@ -7,15 +7,51 @@ use super::file_order;
 /// A test checks that this file has every key.
 const SAMPLE: &str = include_str!("../../../../docs/samples/hsm-proxy-complete.toml");
 
+/// What `false` is meant to say. The sample's values would turn these features on.
+const OFF: [&str; 8] = [
+    "access-log = \"off\"",
+    "basic-auth = \"off\"",
+    "compress = []",
+    "cors = \"off\"",
+    "forward-auth = \"off\"",
+    "forward-auth-redirect = \"off\"",
+    "host-header = \"off\"",
+    "hsts = \"off\"",
+];
+
 /// Returns a valid line like `compress = ["br"]` for the key whose value is at `position`.
 pub(super) fn for_key_at(text: &str, position: usize) -> Option<&'static str> {
-    let key = key_on_line(text, position)?;
-    let mut earlier_lines = text.get(..position)?.lines().map(str::trim);
-    let header = earlier_lines.rfind(|line| line.starts_with('[')).unwrap_or_default();
-    let lines = SAMPLE.lines().map(without_comment);
-    let mut of_key = lines.filter(|line| key_on_line(line, 0) == Some(key));
+    let value = text.get(position..)?.lines().next()?;
+    let mut lines = text[..position + value.len()].lines().rev().map(str::trim);
+    // A list may continue over several lines.
+    let line = lines.find(|line| line.starts_with('[') || key_on_line(line, 0).is_some())?;
+    let key = match key_on_line(line, 0) {
+        Some(key) => key,
+        // A header like `[site.add-headers]`.
+        None => line.trim_end_matches(']').rsplit_once('.')?.1,
+    };
+    // The header of a table, or of the parent of one whose header has the key.
+    let is_key_in_header = line.starts_with('[');
+    let header = lines.find(|it| it.starts_with('[') && !(is_key_in_header && it.contains('.')));
+    first_valid(header.unwrap_or_default(), key)
+}
+
+/// Returns the line that turns a feature off, if the value at `position` is `false`.
+pub(super) fn for_false_at(text: &str, position: usize) -> Option<&'static str> {
+    let key = key_on_line(text, position).filter(|_| text[position..].starts_with("false"))?;
+    OFF.into_iter().find(|line| key_on_line(line, 0) == Some(key))
+}
+
+/// Returns a valid line for a key that the table at `position` lacks.
+pub(super) fn for_missing_key(text: &str, position: usize, key: &str) -> Option<&'static str> {
+    let header = text.get(position..)?.lines().next().filter(|line| line.starts_with('['))?;
+    first_valid(header, key)
+}
+
+fn first_valid(header: &str, key: &str) -> Option<&'static str> {
+    let mut lines = SAMPLE.lines().map(without_comment);
     // Keys like `to` accept other values in each table.
-    of_key.find(|line| is_valid_below(header, line))
+    lines.find(|line| key_on_line(line, 0) == Some(key) && is_valid_below(header, line))
 }
 
 /// Removes the comment after a setting, and the mark that disables an optional one.
@@ -37,6 +73,18 @@ mod tests {
     use crate::config::Config;
 
     #[test]
+    fn false_gets_a_valid_line_that_turns_the_feature_off() {
+        let site = "proxy.plain-listen = ['127.0.0.1:1']\n\
+                    [[site]]\nhost = 'a'\nplain = 'serve'\nto = 'http://b'\n";
+        for line in super::OFF {
+            let (key, _) = line.split_once(" = ").unwrap();
+            let error = Config::parse(&format!("{site}{key} = false")).unwrap_err();
+            assert!(error.message().contains(line), "{error}");
+            Config::parse(&format!("{site}{line}")).unwrap();
+        }
+    }
+
+    #[test]
     fn a_value_of_the_wrong_type_gets_an_example_for_its_table() {
         for (table, line, example) in [
             ("[[site]]", "compress = true", "compress = [\"br\", "),
@@ -46,6 +94,11 @@ mod tests {
             ("[[site]]", "basic-auth = { admin = 'a' }", ".htpasswd\""),
             ("[[site]]", "deny-file = 5", "deny-file = \"/"),
             ("[[passthrough]]", "to = { a = 1 }", "to = \"tcp://"),
+            ("[[site]]", "rate-limits = [\n  '5r/m',\n]", "rate-limits = [{ rate = \""),
+            ("[[site]]", "add-headers = [\n  { a = 'b' },\n]", "add-headers = [\""),
+            ("[[site]]", "[site.add-headers]", "add-headers = [\""),
+            ("[[site]]", "host = 'a.test'", "to = \"http"),
+            ("[[site]]", "to = 'respond:200'", "host = "),
             // The later mistake must not make `[true]` look like a correction.
             ("[[site]]", "compress = true\nallow = 5", "compress = [\"br\", "),
         ] {

@@ -52,7 +52,7 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
     (&["authsignin"], "forward-auth-redirect"),
     (&["allowfrom", "allowlist", "ipallowlist", "sourcerange", "whitelist"], "allow"),
     (&["blacklist", "blocklist", "denyfrom", "denylist"], "deny"),
-    (&["accesslog", "customlog"], "access"),
+    (&["accesslog", "customlog", "log"], "access"),
     (&["log"], "access-log"),
     (&["email", "mail"], "contact"),
 ];
