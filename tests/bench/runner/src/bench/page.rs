@@ -124,8 +124,11 @@ pub(super) fn run(
         for (index, (_, peer)) in peers.iter().cycle().take(count.max(peers.len())).enumerate() {
             lanes[index % count].load(&WARM_UP, &TYPICAL, peer)?;
         }
+        // These pages go on downloading until the next one arrives, and would delay it.
+        let (late, slow): (Vec<_>, Vec<_>) =
+            slow.into_iter().partition(|it| it.0.has_late_requests());
         // On a fast link, browsers would compete for the CPU.
-        for (cases, count) in [(slow, count), (fast, 1)] {
+        for (cases, count) in [(slow, count), (fast, 1), (late, count)] {
             tables.extend(measure(&cases, protocol, &peers, bench.rounds, &mut lanes[..count])?);
         }
         for (_, peer) in &hinting_peers {
