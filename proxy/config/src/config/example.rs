@@ -7,7 +7,7 @@ use super::file_order;
 /// A test checks that this file has every key.
 const SAMPLE: &str = include_str!("../../../../docs/samples/hsm-proxy-complete.toml");
 
-/// What `false` is meant to say. The sample's values would turn these features on.
+/// The lines to suggest for `false`. The sample's values would turn these features on.
 const OFF: [&str; 8] = [
     "access-log = \"off\"",
     "basic-auth = \"off\"",
@@ -23,8 +23,12 @@ const OFF: [&str; 8] = [
 pub(super) fn for_key_at(text: &str, position: usize) -> Option<&'static str> {
     let value = text.get(position..)?.lines().next()?;
     let mut lines = text[..position + value.len()].lines().rev().map(str::trim);
-    // A list may continue over several lines.
-    let line = lines.find(|line| line.starts_with('[') || key_on_line(line, 0).is_some())?;
+    let is_start = |line: &&str| line.starts_with('[') || key_on_line(line, 0).is_some();
+    let mut line = lines.next()?;
+    if !is_start(&line) {
+        // A list may continue over several lines.
+        line = lines.find(is_start).filter(|line| line.ends_with('['))?;
+    }
     let key = match key_on_line(line, 0) {
         Some(key) => key,
         // A header like `[site.add-headers]`.
@@ -38,7 +42,15 @@ pub(super) fn for_key_at(text: &str, position: usize) -> Option<&'static str> {
 
 /// Returns the line that turns a feature off, if the value at `position` is `false`.
 pub(super) fn for_false_at(text: &str, position: usize) -> Option<&'static str> {
-    let key = key_on_line(text, position).filter(|_| text[position..].starts_with("false"))?;
+    let key = key_on_line(text, position)?;
+    let (before, value) = text.split_at(position);
+    let is_nested = before.lines().next_back()?.contains(['[', '{']);
+    // An upstream would take "off" for a host name.
+    let header = before.lines().map(str::trim).rfind(|line| line.starts_with('['));
+    if !value.starts_with("false") || is_nested || header.is_some_and(|it| it.contains("upstream"))
+    {
+        return None;
+    }
     OFF.into_iter().find(|line| key_on_line(line, 0) == Some(key))
 }
 
@@ -81,6 +93,18 @@ mod tests {
             let error = Config::parse(&format!("{site}{key} = false")).unwrap_err();
             assert!(error.message().contains(line), "{error}");
             Config::parse(&format!("{site}{line}")).unwrap();
+        }
+    }
+
+    #[test]
+    fn no_line_is_suggested_for_another_key_or_table() {
+        for text in [
+            "[[upstream]]\nhost-header = false",
+            "[[site]]\ncors = { origins = ['https://a'], max-age = false }",
+            "[[site]]\nto = 'http://b'\n'compress' = true",
+        ] {
+            let error = Config::parse(text).unwrap_err().to_string();
+            assert!(!error.contains("turn this off") && !error.contains("to = "), "{error}");
         }
     }
 
