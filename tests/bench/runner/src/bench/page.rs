@@ -124,7 +124,7 @@ pub(super) fn run(
         for (index, (_, peer)) in peers.iter().cycle().take(count.max(peers.len())).enumerate() {
             lanes[index % count].load(&WARM_UP, &TYPICAL, peer)?;
         }
-        // These pages go on downloading until the next one arrives, and would delay it.
+        // These pages continue to download until the next one arrives, and would delay it.
         let (late, slow): (Vec<_>, Vec<_>) =
             slow.into_iter().partition(|it| it.0.has_late_requests());
         // On a fast link, browsers would compete for the CPU.
