@@ -37,7 +37,7 @@ pub fn correction(
                 }
             }
             // `true` and `false` are not meant as text, so no quotes are suggested.
-            Ok(()) if matches!((&expected, literal), (Expected::Text, "true" | "false")) => {}
+            _ if matches!((&expected, literal), (Expected::Text, "true" | "false")) => {}
             // An error elsewhere in the file is reported once this one is fixed.
             Ok(()) | Err(_) => return Some(format!("write it {change}: {form}")),
         }

@@ -43,8 +43,14 @@ impl ConfigError {
                 })
             });
         let message = improved.as_deref().unwrap_or(message);
-        // The other corrections show a valid value themselves.
-        let names_only_a_type = improved.is_some() && message.starts_with("expected ");
+        // The other corrections show a valid value themselves. An example of a boolean could be the
+        // opposite of what was meant.
+        let names_only_a_type = improved.is_some()
+            && message.starts_with("expected ")
+            && !message.starts_with("expected true or false")
+            && !message.contains(" like ");
+        // An example would turn on what was meant to be off.
+        let is_false = span.clone().and_then(|span| text.get(span)) == Some("false");
         let mut message = match advice(message) {
             Some(advice) => format!("{message}: {advice}"),
             None => message.to_owned(),
@@ -58,11 +64,13 @@ impl ConfigError {
         let missing_key = error.message().strip_prefix("missing field `");
         let example = span.as_ref().and_then(|span| match missing_key {
             Some(key) => example::for_missing_key(text, span.start, key.trim_end_matches('`')),
-            None if names_only_a_type => example::for_key_at(text, span.start),
+            None if names_only_a_type && !is_false => example::for_key_at(text, span.start),
             None => None,
         });
         if let Some(line) = example {
             message += &format!("; for example: {line}");
+        } else if names_only_a_type && is_false {
+            message += "; to use the default, remove the key";
         }
         Self::at(text, span, message)
     }

@@ -1,6 +1,9 @@
 //! Valid values for error messages.
 
+use std::slice;
+
 use keycore_files::key_on_line;
+use toml::de::DeTable;
 
 use super::file_order;
 
@@ -21,37 +24,18 @@ const OFF: [&str; 8] = [
 
 /// Returns a valid line like `compress = ["br"]` for the key whose value is at `position`.
 pub(super) fn for_key_at(text: &str, position: usize) -> Option<&'static str> {
-    let value = text.get(position..)?.lines().next()?;
-    let mut lines = text[..position + value.len()].lines().rev().map(str::trim);
-    let is_start = |line: &&str| line.starts_with('[') || key_on_line(line, 0).is_some();
-    let mut line = lines.next()?;
-    if !is_start(&line) {
-        // A list may continue over several lines.
-        line = lines.find(is_start).filter(|line| line.ends_with('['))?;
-    }
-    let key = match key_on_line(line, 0) {
-        Some(key) => key,
-        // A header like `[site.add-headers]`.
-        None => line.trim_end_matches(']').rsplit_once('.')?.1,
-    };
-    // The header of a table, or of the parent of one whose header has the key.
-    let is_key_in_header = line.starts_with('[');
-    let header = lines.find(|it| it.starts_with('[') && !(is_key_in_header && it.contains('.')));
-    first_valid(header.unwrap_or_default(), key)
+    let Setting { header, key, .. } = Setting::at(text, position)?;
+    first_valid(&header, &key)
 }
 
 /// Returns the line that turns a feature off, if the value at `position` is `false`.
 pub(super) fn for_false_at(text: &str, position: usize) -> Option<&'static str> {
-    let key = key_on_line(text, position)?;
-    let (before, value) = text.split_at(position);
-    let is_nested = before.lines().next_back()?.contains(['[', '{']);
+    let Setting { header, key, is_false } = Setting::at(text, position)?;
     // An upstream would take "off" for a host name.
-    let header = before.lines().map(str::trim).rfind(|line| line.starts_with('['));
-    if !value.starts_with("false") || is_nested || header.is_some_and(|it| it.contains("upstream"))
-    {
+    if !is_false || header == "[[upstream]]" {
         return None;
     }
-    OFF.into_iter().find(|line| key_on_line(line, 0) == Some(key))
+    OFF.into_iter().find(|line| key_on_line(line, 0) == Some(&key))
 }
 
 /// Returns a valid line for a key that the table at `position` lacks.
@@ -60,8 +44,38 @@ pub(super) fn for_missing_key(text: &str, position: usize, key: &str) -> Option<
     first_valid(header, key)
 }
 
+/// A key of a top-level table.
+struct Setting {
+    /// The table's header, such as `[[site]]`, even if the file has an inline table.
+    header: String,
+    key: String,
+    is_false: bool,
+}
+
+impl Setting {
+    /// Returns the setting whose value includes `position`.
+    fn at(text: &str, position: usize) -> Option<Self> {
+        let file = DeTable::parse(text).ok()?;
+        for (name, section) in file.get_ref() {
+            let (header, tables) = match section.get_ref().as_array() {
+                Some(tables) => (format!("[[{name}]]"), &tables[..]),
+                None => (format!("[{name}]"), slice::from_ref(section)),
+            };
+            let tables = tables.iter().filter_map(|table| table.get_ref().as_table());
+            for (key, value) in tables.flatten() {
+                if value.span().contains(&position) {
+                    let is_false = value.get_ref().as_bool() == Some(false);
+                    return Some(Self { header, key: key.to_string(), is_false });
+                }
+            }
+        }
+        None
+    }
+}
+
 fn first_valid(header: &str, key: &str) -> Option<&'static str> {
-    let mut lines = SAMPLE.lines().map(without_comment);
+    // A line that turns a feature off does not show how to use it.
+    let mut lines = SAMPLE.lines().map(without_comment).filter(|line| !OFF.contains(line));
     // Keys like `to` accept other values in each table.
     lines.find(|line| key_on_line(line, 0) == Some(key) && is_valid_below(header, line))
 }
@@ -87,7 +101,7 @@ mod tests {
     #[test]
     fn false_gets_a_valid_line_that_turns_the_feature_off() {
         let site = "proxy.plain-listen = ['127.0.0.1:1']\n\
-                    [[site]]\nhost = 'a'\nplain = 'serve'\nto = 'http://b'\n";
+                    [[site]] # no upstream\nhost = 'a'\nplain = 'serve'\nto = 'http://b'\n";
         for line in super::OFF {
             let (key, _) = line.split_once(" = ").unwrap();
             let error = Config::parse(&format!("{site}{key} = false")).unwrap_err();
@@ -97,14 +111,26 @@ mod tests {
     }
 
     #[test]
-    fn no_line_is_suggested_for_another_key_or_table() {
+    fn no_example_contradicts_the_value_that_was_written() {
         for text in [
             "[[upstream]]\nhost-header = false",
-            "[[site]]\ncors = { origins = ['https://a'], max-age = false }",
-            "[[site]]\nto = 'http://b'\n'compress' = true",
+            "upstream = [{\nname = 'a',\nhost-header = false,\n}]",
+            "[[upstream]]\nsticky-cookie = false",
+            "[[site]]\ncors = { origins = false }",
+            "[[site]]\ncors = { origins = ['https://a'], credentials = 'no' }",
+            "[[site]]\ncors = true",
+            "[[site]]\nupgrades = false",
+            "[[site]]\nauth-exempt = false",
+            "[[site]]\ndrop-underscore-headers = 'on'",
+            "[limits]\nexempt = false",
+            "[acme]\nterms-agreed = 'no'",
         ] {
-            let error = Config::parse(text).unwrap_err().to_string();
-            assert!(!error.contains("turn this off") && !error.contains("to = "), "{error}");
+            let error = Config::parse(text).unwrap_err();
+            let message = error.message();
+            assert!(
+                message.starts_with("expected ") && !message.contains("for example"),
+                "{error}"
+            );
         }
     }
 
@@ -123,6 +149,10 @@ mod tests {
             ("[[site]]", "[site.add-headers]", "add-headers = [\""),
             ("[[site]]", "host = 'a.test'", "to = \"http"),
             ("[[site]]", "to = 'respond:200'", "host = "),
+            ("[[site]]", "'compress' = true", "compress = [\"br\", "),
+            ("[[site]]", "[site.add-headers] # a.to", "add-headers = [\""),
+            ("[[site]]", "basic-auth = true", ".htpasswd\""),
+            ("[[upstream]]", "host-header = true", "host-header = \"api.internal\""),
             // The later mistake must not make `[true]` look like a correction.
             ("[[site]]", "compress = true\nallow = 5", "compress = [\"br\", "),
         ] {

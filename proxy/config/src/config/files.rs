@@ -14,7 +14,7 @@ const MAX_FILES: usize = 8;
 pub(super) fn one_or_more<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<PathBuf>, D::Error> {
-    let paths = deserializer.deserialize_any(Visitor("a PEM file"))?;
+    let paths = deserializer.deserialize_any(Visitor("a file"))?;
     if paths.len() > MAX_FILES {
         return Err(Error::custom("more than eight files: one for each kind of key is enough"));
     }
