@@ -92,7 +92,8 @@ impl<'a> Expected<'a> {
             Self::Number(_) => inner.filter(|inner| inner.parse::<f64>().is_ok()),
             Self::Boolean => inner.filter(|inner| matches!(*inner, "true" | "false")),
             Self::Text if is_plain => return Some((format!("\"{literal}\""), "in quotes")),
-            Self::List if !literal.starts_with('[') => {
+            // In a list, "off" would be a name.
+            Self::List if !literal.starts_with('[') && inner != Some("off") => {
                 return Some((format!("[{literal}]"), "in brackets"));
             }
             Self::Text | Self::List | Self::Table | Self::Described(_) => None,

@@ -29,7 +29,7 @@ impl ConfigError {
         let improved = unknown_key_hint(message)
             .or_else(|| array_of_tables_hint(text, span.as_ref()?))
             .or_else(|| {
-                let line = example::for_false_at(text, span.as_ref()?.start)?;
+                let line = example::for_off_at(text, span.as_ref()?.start)?;
                 Some(format!("to turn this off, write {line}"))
             })
             .or_else(|| {
@@ -49,8 +49,6 @@ impl ConfigError {
             && message.starts_with("expected ")
             && !message.starts_with("expected true or false")
             && !message.contains(" like ");
-        // An example would turn on what was meant to be off.
-        let is_false = span.clone().and_then(|span| text.get(span)) == Some("false");
         let mut message = match advice(message) {
             Some(advice) => format!("{message}: {advice}"),
             None => message.to_owned(),
@@ -64,13 +62,11 @@ impl ConfigError {
         let missing_key = error.message().strip_prefix("missing field `");
         let example = span.as_ref().and_then(|span| match missing_key {
             Some(key) => example::for_missing_key(text, span.start, key.trim_end_matches('`')),
-            None if names_only_a_type && !is_false => example::for_key_at(text, span.start),
+            None if names_only_a_type => example::for_key_at(text, span.start),
             None => None,
         });
         if let Some(line) = example {
             message += &format!("; for example: {line}");
-        } else if names_only_a_type && is_false {
-            message += "; to use the default, remove the key";
         }
         Self::at(text, span, message)
     }

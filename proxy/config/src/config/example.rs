@@ -3,16 +3,17 @@
 use std::slice;
 
 use keycore_files::key_on_line;
-use toml::de::DeTable;
+use toml::de::{DeTable, DeValue};
 
 use super::file_order;
 
 /// A test checks that this file has every key.
 const SAMPLE: &str = include_str!("../../../../docs/samples/hsm-proxy-complete.toml");
 
-/// The lines to suggest for `false`. The sample's values would turn these features on.
-const OFF: [&str; 8] = [
+/// The lines to suggest for a value that [means off](means_off).
+const OFF: [&str; 9] = [
     "access-log = \"off\"",
+    "auth-exempt = []",
     "basic-auth = \"off\"",
     "compress = []",
     "cors = \"off\"",
@@ -24,15 +25,19 @@ const OFF: [&str; 8] = [
 
 /// Returns a valid line like `compress = ["br"]` for the key whose value is at `position`.
 pub(super) fn for_key_at(text: &str, position: usize) -> Option<&'static str> {
-    let Setting { header, key, .. } = Setting::at(text, position)?;
+    let Setting { header, key, is_off } = Setting::at(text, position)?;
+    // The sample's value would turn the feature on.
+    if is_off {
+        return None;
+    }
     first_valid(&header, &key)
 }
 
-/// Returns the line that turns a feature off, if the value at `position` is `false`.
-pub(super) fn for_false_at(text: &str, position: usize) -> Option<&'static str> {
-    let Setting { header, key, is_false } = Setting::at(text, position)?;
+/// Returns the line that turns a feature off, if the value at `position` means that.
+pub(super) fn for_off_at(text: &str, position: usize) -> Option<&'static str> {
+    let Setting { header, key, is_off } = Setting::at(text, position)?;
     // An upstream would take "off" for a host name.
-    if !is_false || header == "[[upstream]]" {
+    if !is_off || header == "[[upstream]]" {
         return None;
     }
     OFF.into_iter().find(|line| key_on_line(line, 0) == Some(&key))
@@ -49,7 +54,7 @@ struct Setting {
     /// The table's header, such as `[[site]]`, even if the file has an inline table.
     header: String,
     key: String,
-    is_false: bool,
+    is_off: bool,
 }
 
 impl Setting {
@@ -64,8 +69,8 @@ impl Setting {
             let tables = tables.iter().filter_map(|table| table.get_ref().as_table());
             for (key, value) in tables.flatten() {
                 if value.span().contains(&position) {
-                    let is_false = value.get_ref().as_bool() == Some(false);
-                    return Some(Self { header, key: key.to_string(), is_false });
+                    let is_off = means_off(value.get_ref());
+                    return Some(Self { header, key: key.to_string(), is_off });
                 }
             }
         }
@@ -73,11 +78,37 @@ impl Setting {
     }
 }
 
+/// Whether this is one of the ways in which other programs turn a feature off.
+fn means_off(value: &DeValue<'_>) -> bool {
+    match value {
+        DeValue::Boolean(is_on) => !is_on,
+        DeValue::Integer(number) => number.as_str() == "0",
+        DeValue::String(word) => matches!(&**word, "off" | "no" | "none" | "false"),
+        _ => false,
+    }
+}
+
+/// Returns the sample's line for `key`, preferably from a table with the same `header`.
 fn first_valid(header: &str, key: &str) -> Option<&'static str> {
-    // A line that turns a feature off does not show how to use it.
-    let mut lines = SAMPLE.lines().map(without_comment).filter(|line| !OFF.contains(line));
-    // Keys like `to` accept other values in each table.
-    lines.find(|line| key_on_line(line, 0) == Some(key) && is_valid_below(header, line))
+    let mut table = "";
+    let mut from_other_table = None;
+    for line in SAMPLE.lines().map(without_comment) {
+        if line.starts_with('[') {
+            table = line;
+        }
+        // A line that turns a feature off does not show how to use it.
+        if key_on_line(line, 0) != Some(key) || OFF.contains(&line) {
+            continue;
+        }
+        if table == header {
+            return Some(line);
+        }
+        // Keys like `to` accept other values in each table.
+        if from_other_table.is_none() && is_valid_below(header, line) {
+            from_other_table = Some(line);
+        }
+    }
+    from_other_table
 }
 
 /// Removes the comment after a setting, and the mark that disables an optional one.
@@ -104,10 +135,18 @@ mod tests {
                     [[site]] # no upstream\nhost = 'a'\nplain = 'serve'\nto = 'http://b'\n";
         for line in super::OFF {
             let (key, _) = line.split_once(" = ").unwrap();
-            let error = Config::parse(&format!("{site}{key} = false")).unwrap_err();
-            assert!(error.message().contains(line), "{error}");
+            for value in ["false", "0"] {
+                let error = Config::parse(&format!("{site}{key} = {value}")).unwrap_err();
+                assert!(error.message().contains(line), "{error}");
+            }
             Config::parse(&format!("{site}{line}")).unwrap();
         }
+    }
+
+    #[test]
+    fn false_within_a_value_does_not_turn_the_feature_off() {
+        let error = Config::parse("[[site]]\ncors = { origins = false }").unwrap_err();
+        assert!(!error.message().contains("turn this off"), "{error}");
     }
 
     #[test]
@@ -116,11 +155,13 @@ mod tests {
             "[[upstream]]\nhost-header = false",
             "upstream = [{\nname = 'a',\nhost-header = false,\n}]",
             "[[upstream]]\nsticky-cookie = false",
-            "[[site]]\ncors = { origins = false }",
             "[[site]]\ncors = { origins = ['https://a'], credentials = 'no' }",
             "[[site]]\ncors = true",
             "[[site]]\nupgrades = false",
-            "[[site]]\nauth-exempt = false",
+            "[[site]]\nupgrades = 'off'",
+            "[[site]]\nupgrades = 0",
+            "[[site]]\nrate-limits = 'off'",
+            "[limits]\nconnections-per-ip = 'off'",
             "[[site]]\ndrop-underscore-headers = 'on'",
             "[limits]\nexempt = false",
             "[acme]\nterms-agreed = 'no'",
@@ -138,7 +179,7 @@ mod tests {
     fn a_value_of_the_wrong_type_gets_an_example_for_its_table() {
         for (table, line, example) in [
             ("[[site]]", "compress = true", "compress = [\"br\", "),
-            ("[[route]]", "add-headers = { a = 'b' }", "add-headers = [\"X-"),
+            ("[[route]]", "add-headers = { a = 'b' }", "add-headers = [\"Cache-"),
             ("[[site]]", "rate-limits = '5r/m'", "rate-limits = [{ rate = \""),
             ("[[site]]", "rate-limits = ['5r/m']", "rate-limits = [{ rate = \""),
             ("[[site]]", "basic-auth = { admin = 'a' }", ".htpasswd\""),
@@ -153,6 +194,7 @@ mod tests {
             ("[[site]]", "[site.add-headers] # a.to", "add-headers = [\""),
             ("[[site]]", "basic-auth = true", ".htpasswd\""),
             ("[[upstream]]", "host-header = true", "host-header = \"api.internal\""),
+            ("[[upstream]]", "tls-name = true", "internal"),
             // The later mistake must not make `[true]` look like a correction.
             ("[[site]]", "compress = true\nallow = 5", "compress = [\"br\", "),
         ] {
