@@ -118,6 +118,8 @@ impl Site {
                     send.finish().unwrap();
                     // A close discards what the proxy has not acknowledged.
                     send.stopped().await.unwrap();
+                } else {
+                    wait_until_sent(&connection).await;
                 }
                 return Upload::Quic(connection, Box::new((send, recv)));
             }
@@ -138,6 +140,17 @@ impl Upload {
             Self::Quic(connection, _streams) => connection.close(0x100_u32.into(), b""),
         }
     }
+}
+
+/// Waits for the acknowledgement of a stream that is sent after all others. While data waits for
+/// the congestion window, quinn would never send `CONNECTION_CLOSE`.
+async fn wait_until_sent(connection: &quinn::Connection) {
+    const RESERVED_STREAM_TYPE: u8 = 0x21;
+    let mut last = connection.open_uni().await.unwrap();
+    last.set_priority(-1).unwrap();
+    last.write_all(&[RESERVED_STREAM_TYPE]).await.unwrap();
+    last.finish().unwrap();
+    last.stopped().await.unwrap();
 }
 
 async fn serve(
