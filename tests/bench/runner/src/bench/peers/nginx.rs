@@ -85,10 +85,9 @@ pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Resu
     };
     let post_quantum = configure_post_quantum(settings, |support| {
         let (module, block) = match settings.service {
-            Service::Stream { buffer_len } => (
-                format!("load_module {NGINX_STREAM_MODULE};"),
-                stream_block(settings, &keys, address, buffer_len),
-            ),
+            Service::Stream { buffer_len } => {
+                (load_stream_module(program), stream_block(settings, &keys, address, buffer_len))
+            }
             _ => (String::new(), http_block(settings, &keys, address, support)),
         };
         let text = format!(
@@ -111,6 +110,18 @@ pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Resu
     };
     let programs = [nginx].into_iter().chain(engines).collect();
     Peer { kind, version, programs, address, ca, post_quantum }.wait_until_ready()
+}
+
+/// Returns the directive that loads the stream module, unless that is built into `program`.
+fn load_stream_module(program: &Path) -> String {
+    // If nginx can't run, its start reports that.
+    let output = Command::new(program).arg("-V").output().map(|it| it.stderr).unwrap_or_default();
+    // Debian builds with `--with-stream=dynamic`.
+    if String::from_utf8_lossy(&output).split_whitespace().any(|word| word == "--with-stream") {
+        String::new()
+    } else {
+        format!("load_module {NGINX_STREAM_MODULE};")
+    }
 }
 
 fn http_block(
