@@ -47,7 +47,8 @@ pub use secret_file::{Readers, SecretFileError, open_secret_file, read_credentia
 pub use settings::typed_as;
 pub use settings::{
     InvalidDuration, LoadError, TomlError, UnknownLogLevel, ascii_equivalent, correction, duration,
-    duration_text, key_on_line, load_config, log_filter, nearest, unknown_key, whole_number,
+    duration_text, key_on_line, load_config, log_filter, means_off, nearest, unknown_key,
+    whole_number,
 };
 pub use shell::{is_unprintable, shell_path, shell_quote};
 pub use stamp::FileStamp;

@@ -12,7 +12,7 @@ mod typography;
 mod unknown_key;
 mod whole_number;
 
-pub use correction::correction;
+pub use correction::{correction, means_off};
 pub use duration::{InvalidDuration, duration, duration_text};
 pub use key_on_line::key_on_line;
 pub use load::{LoadError, load_config};

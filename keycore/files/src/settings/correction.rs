@@ -36,13 +36,19 @@ pub fn correction(
                     return Some(reason);
                 }
             }
-            // `true` and `false` are not meant as text, so no quotes are suggested.
-            _ if matches!((&expected, literal), (Expected::Text, "true" | "false")) => {}
+            // In quotes or brackets, such a value would be taken for a name.
+            _ if matches!(expected, Expected::Text | Expected::List)
+                && (literal == "true" || means_off(literal)) => {}
             // An error elsewhere in the file is reported once this one is fixed.
             Ok(()) | Err(_) => return Some(format!("write it {change}: {form}")),
         }
     }
     Some(format!("expected {}, not {literal}", expected.description()))
+}
+
+/// Whether a TOML value is one with which other programs turn a feature off.
+pub fn means_off(literal: &str) -> bool {
+    matches!(literal.trim_matches(['"', '\'']), "0" | "false" | "no" | "none" | "off")
 }
 
 /// The type that the deserializer expected.
@@ -92,8 +98,7 @@ impl<'a> Expected<'a> {
             Self::Number(_) => inner.filter(|inner| inner.parse::<f64>().is_ok()),
             Self::Boolean => inner.filter(|inner| matches!(*inner, "true" | "false")),
             Self::Text if is_plain => return Some((format!("\"{literal}\""), "in quotes")),
-            // In a list, "off" would be a name.
-            Self::List if !literal.starts_with('[') && inner != Some("off") => {
+            Self::List if !literal.starts_with('[') => {
                 return Some((format!("[{literal}]"), "in brackets"));
             }
             Self::Text | Self::List | Self::Table | Self::Described(_) => None,
@@ -108,7 +113,7 @@ impl<'a> Expected<'a> {
             Self::Boolean => "true or false",
             Self::Text => "text in quotes",
             Self::List => "a list in brackets",
-            Self::Table => "a table, which begins with its name in brackets on a line of its own",
+            Self::Table => "a table, in braces or below its name in brackets",
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use std::slice;
 
-use keycore_files::key_on_line;
-use toml::de::{DeTable, DeValue};
+use keycore_files::{key_on_line, means_off};
+use toml::de::DeTable;
 
 use super::file_order;
 
@@ -69,22 +69,12 @@ impl Setting {
             let tables = tables.iter().filter_map(|table| table.get_ref().as_table());
             for (key, value) in tables.flatten() {
                 if value.span().contains(&position) {
-                    let is_off = means_off(value.get_ref());
+                    let is_off = text.get(value.span()).is_some_and(means_off);
                     return Some(Self { header, key: key.to_string(), is_off });
                 }
             }
         }
         None
-    }
-}
-
-/// Whether this is one of the ways in which other programs turn a feature off.
-fn means_off(value: &DeValue<'_>) -> bool {
-    match value {
-        DeValue::Boolean(is_on) => !is_on,
-        DeValue::Integer(number) => number.as_str() == "0",
-        DeValue::String(word) => matches!(&**word, "off" | "no" | "none" | "false"),
-        _ => false,
     }
 }
 
@@ -160,6 +150,8 @@ mod tests {
             "[[site]]\nupgrades = false",
             "[[site]]\nupgrades = 'off'",
             "[[site]]\nupgrades = 0",
+            "[[site]]\nupgrades = 'none'",
+            "[[upstream]]\nsticky-cookie = 0",
             "[[site]]\nrate-limits = 'off'",
             "[limits]\nconnections-per-ip = 'off'",
             "[[site]]\ndrop-underscore-headers = 'on'",
@@ -195,6 +187,7 @@ mod tests {
             ("[[site]]", "basic-auth = true", ".htpasswd\""),
             ("[[upstream]]", "host-header = true", "host-header = \"api.internal\""),
             ("[[upstream]]", "tls-name = true", "internal"),
+            ("[[route]]", "match-cookies = { a = 'b' }", "match-cookies = [\"session"),
             // The later mistake must not make `[true]` look like a correction.
             ("[[site]]", "compress = true\nallow = 5", "compress = [\"br\", "),
         ] {
