@@ -38,7 +38,7 @@ pub fn correction(
             }
             // In quotes or brackets, such a value would be taken for a name.
             _ if matches!(expected, Expected::Text | Expected::List)
-                && (literal == "true" || means_off(literal)) => {}
+                && (is_any_of(literal, &["on", "true", "yes"]) || means_off(literal)) => {}
             // An error elsewhere in the file is reported once this one is fixed.
             Ok(()) | Err(_) => return Some(format!("write it {change}: {form}")),
         }
@@ -48,7 +48,13 @@ pub fn correction(
 
 /// Whether a TOML value is one with which other programs turn a feature off.
 pub fn means_off(literal: &str) -> bool {
-    matches!(literal.trim_matches(['"', '\'']), "0" | "false" | "no" | "none" | "off")
+    is_any_of(literal, &["0", "false", "no", "none", "off"])
+}
+
+/// Whether a TOML value is one of `words`, ignoring quotes and case.
+fn is_any_of(literal: &str, words: &[&str]) -> bool {
+    let value = literal.trim_matches(['"', '\'']);
+    words.iter().any(|word| value.eq_ignore_ascii_case(word))
 }
 
 /// The type that the deserializer expected.

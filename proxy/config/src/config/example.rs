@@ -151,6 +151,7 @@ mod tests {
             "[[site]]\nupgrades = 'off'",
             "[[site]]\nupgrades = 0",
             "[[site]]\nupgrades = 'none'",
+            "[[site]]\nupgrades = 'Off'",
             "[[upstream]]\nsticky-cookie = 0",
             "[[site]]\nrate-limits = 'off'",
             "[limits]\nconnections-per-ip = 'off'",
@@ -188,6 +189,7 @@ mod tests {
             ("[[upstream]]", "host-header = true", "host-header = \"api.internal\""),
             ("[[upstream]]", "tls-name = true", "internal"),
             ("[[route]]", "match-cookies = { a = 'b' }", "match-cookies = [\"session"),
+            ("[[site]]", "upgrades = 'On'", "upgrades = [\"tcp"),
             // The later mistake must not make `[true]` look like a correction.
             ("[[site]]", "compress = true\nallow = 5", "compress = [\"br\", "),
         ] {
