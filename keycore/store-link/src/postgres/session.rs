@@ -88,10 +88,7 @@ impl Session {
     pub(super) async fn open(server: &Server, login: &Login) -> Result<Self, CallError> {
         let limit = login.timeouts.scale(CONNECT_TIMEOUT);
         let open = async {
-            let mut session = Self::log_in(server, login).await?;
-            session.client.batch_execute(SETTINGS).await?;
-            // Warnings at login, for example about collations, don't concern any commit.
-            session.warning.mark_unchanged();
+            let mut session = Self::start(server, login, SETTINGS).await?;
             let state = session.row(STATE, &[], CONNECT_TIMEOUT).await?;
             if state.try_get(0)? {
                 return Err(CallError::ReadOnly);
@@ -110,7 +107,7 @@ impl Session {
     pub(super) async fn is_multiplexed(server: &Server, login: &Login) -> Result<bool, CallError> {
         let limit = login.timeouts.scale(CONNECT_TIMEOUT);
         let open = async || {
-            timeout(limit, Self::log_in(server, login))
+            timeout(limit, Self::start(server, login, "SELECT 1"))
                 .await
                 .map_err(|_| CallError::TimedOut(limit))?
         };
@@ -120,6 +117,15 @@ impl Session {
             pids.push(session.row("SELECT pg_backend_pid()", &[], limit).await?.try_get(0)?);
         }
         Ok(pids[0] == pids[1] || pids.chunks(2).any(|pair| pair != &pids[..2]))
+    }
+
+    /// Logs in, and runs the first statements. Warnings up to their response, such as those about
+    /// collations or an expiring password, concern no commit and are discarded.
+    async fn start(server: &Server, login: &Login, statements: &str) -> Result<Self, CallError> {
+        let mut session = Self::log_in(server, login).await?;
+        session.client.batch_execute(statements).await?;
+        session.warning.mark_unchanged();
+        Ok(session)
     }
 
     /// Logs in with the password in the file or, if that is rejected, the last accepted one.

@@ -318,6 +318,16 @@ fn check_warns_if_postgres_can_lose_commits() {
 
 #[test]
 #[ignore = "needs postgresql"]
+fn check_ignores_warnings_at_the_postgres_login() {
+    let server = PostgresServer::primary();
+    // Each of these makes every login warn.
+    server.sql("ALTER ROLE hsm SET default_text_search_config = 'missing'");
+    server.sql("UPDATE pg_database SET datcollversion = '0.1' WHERE datname = 'hsm'");
+    check(&postgres_table(&[server.socket()]), 0, "because it has no synchronous standby");
+}
+
+#[test]
+#[ignore = "needs postgresql"]
 fn check_reports_missing_postgres_privileges() {
     let server = PostgresServer::primary();
     server.sql("CREATE ROLE link LOGIN; REVOKE CREATE ON SCHEMA public FROM public");
