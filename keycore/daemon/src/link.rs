@@ -483,7 +483,16 @@ impl State {
     fn reported_revision(&self) -> Revision {
         let has_diverged =
             matches!(self.sync_status, Some(SyncStatus::Diverged | SyncStatus::Forged));
-        if has_diverged || self.is_excluded { Revision(0) } else { self.applied }
+        if has_diverged || self.predates_restore() || self.is_excluded {
+            Revision(0)
+        } else {
+            self.applied
+        }
+    }
+
+    /// Whether the shared store was filled from a backup, and the copy has the history before that.
+    fn predates_restore(&self) -> bool {
+        self.sync_status.is_some_and(|status| self.peers.restorer(status).is_some())
     }
 
     /// Returns the problems that don't cause failures yet.

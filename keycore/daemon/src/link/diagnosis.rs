@@ -13,6 +13,12 @@ pub(super) fn diagnose(
     peers: &Peers,
     condition: &Condition,
 ) -> Option<String> {
+    if let Some(restorer) = peers.restorer(sync_status) {
+        return Some(format!(
+            "{restorer} has restored a backup into the shared store; undo the change to link.toml \
+             here, or reset this machine: see \"Restore a backup\" in docs/machines.md"
+        ));
+    }
     let problem = match sync_status {
         SyncStatus::NotShared => return None,
         SyncStatus::ClusterMissing => "the shared store has lost this cluster",

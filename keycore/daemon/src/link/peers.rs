@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use keycore_link::{CommitId, Condition, Machine, ObservedMachine, Revision};
 use serde::{Deserialize, Serialize};
 
+use super::follower::SyncStatus;
 use super::json_file;
 
 /// The shared store and the set of machines at this machine's last contact.
@@ -19,6 +20,9 @@ pub(super) struct Membership {
     /// The store's [`Condition::identity`].
     pub(super) store: String,
     machines: Vec<Peer>,
+    /// The mark of machine 0, if that is no longer among `machines`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    former_founder: Option<CommitId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +41,8 @@ pub(super) struct Peers {
     pub(super) absent: Vec<Peer>,
     /// The machine with the most changes, if it has more than this one.
     pub(super) newer: Option<Peer>,
+    /// Machine 0, if it is not the one that this machine has known.
+    new_founder: Option<Peer>,
 }
 
 impl Membership {
@@ -47,9 +53,23 @@ impl Membership {
     pub(super) fn new<'a>(
         store: &str,
         machines: impl Iterator<Item = &'a ObservedMachine>,
+        previous: Option<&Self>,
     ) -> Self {
         let machines = machines.map(|status| &status.machine).filter(|machine| !machine.has_left());
-        Self { store: store.to_owned(), machines: machines.map(Peer::from).collect() }
+        let machines = machines.map(Peer::from).collect();
+        let mut membership = Self { store: store.to_owned(), machines, former_founder: None };
+        if membership.founder().is_none() {
+            membership.former_founder = previous.and_then(Self::founder);
+        }
+        membership
+    }
+
+    /// Returns the mark of machine 0, if this machine has ever seen it.
+    fn founder(&self) -> Option<CommitId> {
+        match self.machines.iter().find(|peer| peer.number == 0) {
+            Some(peer) => Some(peer.mark),
+            None => self.former_founder,
+        }
     }
 
     pub(super) fn read(path: &Path) -> Option<Self> {
@@ -88,11 +108,30 @@ impl Peers {
         let newest = entries()
             .filter(|machine| machine.number != own_number && is_present(machine))
             .max_by_key(|machine| machine.applied);
+        let is_new = |founder: &&Machine| match membership.map(Membership::founder) {
+            Some(Some(mark)) => founder.mark != mark,
+            // A snapshot may have the entry of a machine 0 that was gone before this one joined.
+            Some(None) => is_present(founder),
+            None => false,
+        };
+        let founder = entries().find(|machine| machine.number == 0 && own_number != 0);
         Self {
             is_other_store: membership
                 .is_some_and(|membership| membership.store != condition.identity),
             absent: known.filter(|peer| !is_accounted_for(peer)).cloned().collect(),
             newer: newest.filter(|machine| machine.applied > revision).map(Peer::from),
+            new_founder: founder.filter(is_new).map(Peer::from),
+        }
+    }
+
+    /// Returns the machine that has filled the store from a backup, if this machine's copy predates
+    /// that restore. Its higher revision then doesn't make the copy newer.
+    ///
+    /// No machine joins as number 0, so only a restore gives that number a new mark.
+    pub(super) fn restorer(&self, sync_status: SyncStatus) -> Option<&Peer> {
+        match sync_status {
+            SyncStatus::Older | SyncStatus::Diverged => self.new_founder.as_ref(),
+            _ => None,
         }
     }
 
@@ -117,5 +156,50 @@ impl From<&Machine> for Peer {
 impl fmt::Display for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "machine {} ({})", self.number, self.name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(number: u16, mark: u8) -> ObservedMachine {
+        let machine = Machine {
+            number,
+            mark: CommitId([mark; 16]),
+            name: String::new(),
+            zone: None,
+            addresses: Vec::new(),
+            applied: Revision(1),
+            engines: 1,
+            stale_for_secs: 1,
+            clock: 0,
+            beat: 0,
+            writer: CommitId([0; 16]),
+            boot: CommitId([0; 16]),
+        };
+        ObservedMachine { machine, silent_millis: 0, ahead_millis: 0 }
+    }
+
+    #[test]
+    fn only_another_machine_0_indicates_a_restore() {
+        let [founder, own, restored] = [entry(0, 10), entry(1, 11), entry(0, 12)];
+        let with_founder = Membership::new("", [&founder, &own].into_iter(), None);
+        let founder_is_gone = Membership::new("", [&own].into_iter(), Some(&with_founder));
+        let joined_later = Membership::new("", [&own].into_iter(), None);
+        let is_restored = |membership, entry: &ObservedMachine, present: &[u16]| {
+            let mut condition = Condition::default();
+            condition.present = present.to_vec();
+            let entries = std::slice::from_ref(entry);
+            let peers = Peers::new(Some(membership), (1, Revision(9)), entries, &condition);
+            assert_eq!(peers.restorer(SyncStatus::Complete), None);
+            peers.restorer(SyncStatus::Older).is_some()
+        };
+        for membership in [&with_founder, &founder_is_gone] {
+            assert!(!is_restored(membership, &founder, &[0]));
+            assert!(is_restored(membership, &restored, &[]));
+        }
+        assert!(!is_restored(&joined_later, &founder, &[]));
+        assert!(is_restored(&joined_later, &restored, &[0]));
     }
 }

@@ -256,8 +256,9 @@ impl Reader {
             state.contact = state.contact.max(Some(poll_started_at));
             state.copy_error = None;
         }
-        let current_membership =
-            is_complete.then(|| Membership::new(&condition.identity, state.machines.0.iter()));
+        let current_membership = is_complete.then(|| {
+            Membership::new(&condition.identity, state.machines.0.iter(), self.membership.as_ref())
+        });
         drop(state);
         if let Some(follower) = follower {
             // If the channel is full, a wakeup is already pending.

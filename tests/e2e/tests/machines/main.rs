@@ -17,6 +17,7 @@ mod outages;
 mod page;
 mod postgres;
 mod recovery;
+mod restore;
 mod setup;
 mod sites;
 mod store_health;

@@ -46,9 +46,9 @@ impl Copier {
             (ReplicationState::Own { .. }, None) => Membership::remove(&self.config.state_dir)?,
             (ReplicationState::Own { .. }, Some(_)) => {
                 return Err(CopyError::Refused(format!(
-                    "{store} exists already. To add this machine to that cluster, empty its \
-                     store and run `hsm-engine store join`. To create another cluster, set a \
-                     different name in the configuration of hsm-store-link"
+                    "{store} exists already. To keep this machine's records, as after restoring a \
+                     backup, set a new `cluster` name in link.toml and restart the link. Only a \
+                     machine with an empty store can run `hsm-engine store join`"
                 )));
             }
             (ReplicationState::Publishing { .. }, Some(_)) => {
@@ -83,6 +83,7 @@ impl Copier {
 
     /// Fails unless it is safe to overwrite the shared store with this machine's records.
     fn check_may_overwrite(&self, local: Head, shared: Head) -> Result<(), CopyError> {
+        self.check_not_restored()?;
         let (sync_status, is_forged, peers) = {
             let state = self.link.state();
             (state.sync_status, state.forged, state.peers.clone())

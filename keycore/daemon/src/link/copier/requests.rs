@@ -57,7 +57,8 @@ impl Copier {
                 self.shared_head()?;
                 if !self.copy.records(None, 1)?.is_empty() {
                     return Err(refused(
-                        "this machine's store has a cluster of its own. To join another, zeroize \
+                        "this machine's store has a cluster of its own. To keep it, as after \
+                         restoring a backup, publish it. To discard it and join another, zeroize \
                          it, or stop the engines and move store.db away",
                     ));
                 }
@@ -152,6 +153,9 @@ impl Copier {
     /// Stops waiting for the machines that have not connected to the shared store yet.
     fn accept(&mut self) -> Result<String, CopyError> {
         self.shared_head()?;
+        self.check_not_restored()?;
+        let path = Membership::path(&self.config.state_dir);
+        let previous = Membership::read(&path);
         let (absent, membership) = {
             let state = self.link.state();
             let present = &state.condition.present;
@@ -159,12 +163,12 @@ impl Copier {
             let machines = machines.filter(|seen| present.contains(&seen.machine.number));
             let absent = state.peers.absent.iter().filter(|_| state.problem.is_some());
             let absent: Vec<_> = absent.map(ToString::to_string).collect();
-            (absent, Membership::new(&state.condition.identity, machines))
+            (absent, Membership::new(&state.condition.identity, machines, previous.as_ref()))
         };
         if absent.is_empty() {
             return Ok("this machine is not waiting for any other".to_owned());
         }
-        membership.write(&Membership::path(&self.config.state_dir))?;
+        membership.write(&path)?;
         let deadline = Instant::now() + UPDATE_TIMEOUT;
         let mut state = self.link.state();
         while !state.peers.absent.is_empty() && Instant::now() < deadline {
@@ -210,6 +214,11 @@ impl Copier {
                            Its own records would be discarded.";
             return Ok(Progress::Unconfirmed(listing.to_owned()));
         }
+        if self.link.state().predates_restore() {
+            let listing = "The shared store was restored from a backup.\nKeys made since that \
+                           backup would be lost, and keys deleted since then would work again.";
+            return Ok(Progress::Unconfirmed(listing.to_owned()));
+        }
         if sync_status == Some(SyncStatus::Older) {
             let count = head.revision.0.saturating_sub(shared.revision.0);
             return Ok(Progress::Unconfirmed(format!(
@@ -232,6 +241,12 @@ impl Copier {
 
     pub(super) fn check_no_problem(&self) -> Result<(), CopyError> {
         self.link.trouble().map_or(Ok(()), |problem| Err(CopyError::Refused(problem)))
+    }
+
+    /// Fails if this machine's records would undo the restore of a backup.
+    pub(super) fn check_not_restored(&self) -> Result<(), CopyError> {
+        let predates_restore = self.link.state().predates_restore();
+        if predates_restore { self.check_no_problem() } else { Ok(()) }
     }
 
     /// The shared store's head.
