@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
+use crate::failure::Failure;
 use crate::load::{Load, LoadError, LoadHandle};
 use crate::progress;
 use crate::report::Report;
@@ -228,7 +229,8 @@ impl Drill {
         }
         let report = self.report(started.elapsed(), &running);
         if report.failed > 0 || report.handshakes == 0 {
-            let reasons: Vec<_> = report.examples.values().cloned().collect();
+            let mut reasons: Vec<_> = report.examples.values().cloned().collect();
+            reasons.extend(report.generator_limits);
             return Err(DrillError::Baseline(report.failed, reasons.join("; ")));
         }
         Ok(report)
@@ -348,16 +350,25 @@ impl Drill {
         if interrupted {
             problems.push("aborted".to_owned());
         }
-        if report.failed > 0 {
+        let mut failures = report.failures.clone();
+        let not_started = failures.remove(&Failure::NotStarted.category()).unwrap_or(0);
+        if !failures.is_empty() {
+            let failed = report.failed - not_started;
             let reasons: Vec<_> =
-                report.failures.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
-            problems.push(format!("{} handshakes failed: {}", report.failed, reasons.join(", ")));
+                failures.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
+            problems.push(format!("{failed} handshakes failed: {}", reasons.join(", ")));
+        }
+        if not_started > 0 {
+            problems.push(format!(
+                "the load generator reached a limit, and did not start {not_started} handshakes"
+            ));
         }
         if report.handshakes == 0 {
             problems.push("no handshake succeeded".to_owned());
         }
-        if report.latency_ms.max > millis(max_latency) {
-            let slowest = Duration::from_secs_f64(report.latency_ms.max / 1e3);
+        // A stall of the server still shows, in the handshakes that kept the clients busy.
+        if report.max_latency_without_wait_ms > millis(max_latency) {
+            let slowest = Duration::from_secs_f64(report.max_latency_without_wait_ms / 1e3);
             problems.push(format!(
                 "the worst handshake took {}, the limit is {}",
                 format_duration(slowest),

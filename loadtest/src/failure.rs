@@ -41,6 +41,9 @@ pub enum Failure {
     /// skew the result.
     #[error("not resumed")]
     NotResumed,
+    /// The load generator was still busy with earlier handshakes when the time ran out.
+    #[error("the load generator had reached a limit")]
+    NotStarted,
 }
 
 impl Failure {
@@ -70,6 +73,7 @@ impl Failure {
             Self::Http(reason) => format!("http: {reason}"),
             Self::Resumed => "resumed".to_owned(),
             Self::NotResumed => "not resumed".to_owned(),
+            Self::NotStarted => "not started".to_owned(),
         }
     }
 }

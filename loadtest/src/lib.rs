@@ -10,6 +10,7 @@ mod cli;
 mod drill;
 mod failure;
 mod handshake;
+mod limits;
 mod load;
 mod progress;
 mod report;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{LocalSet, spawn_local};
 
 use crate::failure::Failure;
@@ -27,7 +27,8 @@ pub struct Load {
     /// `None`, each of the `concurrency` tasks starts a handshake when its previous one has
     /// finished.
     pub rate: Option<f64>,
-    /// Maximum concurrent handshakes across all threads.
+    /// Maximum concurrent handshakes across all threads. An open loop starts only as many clients
+    /// as it needs.
     pub concurrency: u16,
     /// Number of client threads. At least one is used.
     pub threads: u16,
@@ -48,6 +49,9 @@ struct Shared {
     target: Target,
     schedule: Schedule,
     timeout: Duration,
+    concurrency: u16,
+    /// In an open loop, each handshake holds one of `concurrency` permits.
+    clients: Arc<Semaphore>,
     handshakes: AtomicU64,
     failed: AtomicU64,
     max_latency_micros: AtomicU64,
@@ -75,11 +79,14 @@ impl Load {
     /// Fails if the threads can't be started.
     pub fn start(self) -> Result<Running, LoadError> {
         self.target.warm_up();
+        let concurrency = self.concurrency.max(1);
         let started = Instant::now();
         let shared = Arc::new(Shared {
             target: self.target,
             schedule: Schedule::new(started, self.extent, self.rate),
             timeout: self.timeout,
+            concurrency,
+            clients: Arc::new(Semaphore::new(concurrency.into())),
             handshakes: AtomicU64::new(0),
             failed: AtomicU64::new(0),
             max_latency_micros: AtomicU64::new(0),
@@ -87,11 +94,10 @@ impl Load {
             abandoned: watch::Sender::new(false),
         });
         let (sender, tallies) = mpsc::unbounded_channel();
-        let threads = self.threads.clamp(1, self.concurrency.max(1));
+        let threads = self.threads.clamp(1, concurrency);
         for thread in 0..threads {
             // If the tasks don't divide evenly, the first threads get one more.
-            let tasks =
-                self.concurrency.max(1) / threads + u16::from(thread < self.concurrency % threads);
+            let tasks = concurrency / threads + u16::from(thread < concurrency % threads);
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             let shared = Arc::clone(&shared);
             let sender = sender.clone();
@@ -157,7 +163,7 @@ impl LoadHandle {
         (self.shared.handshakes.load(Ordering::Relaxed), self.shared.failed.load(Ordering::Relaxed))
     }
 
-    /// Latency of the slowest successful handshake so far.
+    /// Latency of the slowest successful handshake so far, without its wait for a free client.
     pub(crate) fn max_latency(&self) -> Duration {
         Duration::from_micros(self.shared.max_latency_micros.load(Ordering::Relaxed))
     }
@@ -177,7 +183,11 @@ async fn run_tasks(shared: &Arc<Shared>, tasks: u16) -> Tally {
     let tally = Rc::new(RefCell::new(Tally::new(shared.schedule.started())));
     let run = async {
         let local = LocalSet::new();
-        local.run_until(spawn_clients(shared, &tally, tasks)).await;
+        if shared.schedule.is_open_loop() {
+            local.run_until(run_open_loop(shared, &tally)).await;
+        } else {
+            local.run_until(async { spawn_closed_loop(shared, &tally, tasks) }).await;
+        }
         local.await;
     };
     let mut abandoned = shared.abandoned.subscribe();
@@ -201,46 +211,91 @@ async fn measure_stalls(shared: &Shared) {
     }
 }
 
-/// In an open loop, spawns each client only when a handshake is due. Creating thousands in advance
-/// would delay the first handshakes, and count as the server's latency.
-async fn spawn_clients(shared: &Arc<Shared>, tally: &Rc<RefCell<Tally>>, count: u16) {
+/// Starts `count` clients, each of which begins a handshake when its previous one has finished.
+fn spawn_closed_loop(shared: &Arc<Shared>, tally: &Rc<RefCell<Tally>>, count: u16) {
     for _ in 0..count {
-        let mut due = None;
-        if shared.schedule.is_open_loop() {
-            let Some(started) = shared.schedule.next().await else { return };
-            due = Some(started);
-        }
         let shared = Arc::clone(shared);
         let tally = Rc::clone(tally);
-        spawn_local(async move { run_client(&shared, &tally, due).await });
+        spawn_local(async move {
+            let mut client = Client::new(&shared.target);
+            while let Some(started) = shared.schedule.next().await {
+                client.run(&shared, &tally, started, Duration::ZERO).await;
+            }
+        });
     }
 }
 
-/// `due` is the time of the first handshake, if that was already taken from the schedule.
-async fn run_client(shared: &Shared, tally: &RefCell<Tally>, mut due: Option<Instant>) {
-    let client = shared.target.for_new_client();
-    let mut first = true;
-    loop {
-        if due.is_none() {
-            due = shared.schedule.next().await;
-        }
-        let Some(started) = due.take() else { return };
+/// Starts each handshake when it is due. A new client is created only if all others are busy, so
+/// that clients can resume their sessions.
+async fn run_open_loop(shared: &Arc<Shared>, tally: &Rc<RefCell<Tally>>) {
+    let idle: Rc<RefCell<Vec<Client>>> = Rc::default();
+    // Handshakes that were due before this time have waited for a free client until then.
+    let mut blocked_until = shared.schedule.started();
+    while let Some(due) = shared.schedule.next().await {
+        let permit = if let Ok(permit) = Arc::clone(&shared.clients).try_acquire_owned() {
+            permit
+        } else {
+            // The semaphore is never closed.
+            let Ok(permit) = Arc::clone(&shared.clients).acquire_owned().await else { return };
+            blocked_until = Instant::now();
+            permit
+        };
+        let wait = blocked_until.saturating_duration_since(due);
+        let busy = usize::from(shared.concurrency) - shared.clients.available_permits();
+        tally.borrow_mut().delays.record(busy, wait, (due + wait).elapsed());
+
+        let mut client = idle.borrow_mut().pop().unwrap_or_else(|| Client::new(&shared.target));
+        let shared = Arc::clone(shared);
+        let tally = Rc::clone(tally);
+        let idle = Rc::clone(&idle);
+        spawn_local(async move {
+            client.run(&shared, &tally, due, wait).await;
+            idle.borrow_mut().push(client);
+            drop(permit);
+        });
+        // If the thread is behind its schedule, handshakes in progress must still get their turns.
+        tokio::task::coop::consume_budget().await;
+    }
+}
+
+/// A client, which makes one handshake at a time.
+struct Client {
+    target: Target,
+    /// Whether it has no session to resume yet.
+    is_new: bool,
+}
+
+impl Client {
+    fn new(target: &Target) -> Self {
+        Self { target: target.for_new_client(), is_new: true }
+    }
+
+    /// Makes and records a handshake that was due at `started`, and has spent `wait` of the time
+    /// since then waiting for a free client.
+    async fn run(
+        &mut self,
+        shared: &Shared,
+        tally: &RefCell<Tally>,
+        started: Instant,
+        wait: Duration,
+    ) {
         tally.borrow_mut().in_flight += 1;
         // The backlog of a stalled server would otherwise take a timeout for each handshake.
         let result = if shared.schedule.is_overdue(shared.timeout) {
-            tokio::task::coop::consume_budget().await;
-            Err(Failure::Timeout)
+            Err(Failure::NotStarted)
         } else {
-            run_handshake(&client, shared.timeout, first, started, tally).await
+            run_handshake(&self.target, shared.timeout, self.is_new, started, tally).await
         };
-        first &= result.is_err();
+        self.is_new &= result.is_err();
         let now = Instant::now();
         let mut tally = tally.borrow_mut();
         tally.in_flight -= 1;
         match result {
             Ok(latency) => {
                 tally.succeeded(latency, now);
-                let micros = latency.as_micros().try_into().unwrap_or(u64::MAX);
+                let without_wait = latency.saturating_sub(wait);
+                tally.max_latency_without_wait = tally.max_latency_without_wait.max(without_wait);
+                let micros = without_wait.as_micros().try_into().unwrap_or(u64::MAX);
                 shared.max_latency_micros.fetch_max(micros, Ordering::Relaxed);
                 shared.handshakes.fetch_add(1, Ordering::Relaxed);
             }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use crate::limits::{describe_client_limit, is_limited_by_open_files};
 use crate::load::Load;
 use crate::tally::Tally;
 use crate::time::{format_count, format_duration, millis};
@@ -52,6 +53,12 @@ pub struct Report {
     pub slowest_failure_ms: f64,
     /// The results of each second.
     pub timeline: Vec<SecondReport>,
+    /// The highest number of concurrent handshakes. An open loop may need fewer than `concurrency`.
+    pub clients: usize,
+    /// The longest latency without the wait for a free client, in milliseconds.
+    pub max_latency_without_wait_ms: f64,
+    /// A description of each limit that the load generator itself has reached.
+    pub generator_limits: Vec<String>,
 }
 
 /// Latencies in milliseconds; all zero if no handshake succeeded.
@@ -85,6 +92,14 @@ impl Report {
         let seconds = elapsed.as_secs_f64();
         #[allow(clippy::cast_precision_loss)] // exact up to 2^53 handshakes
         let rate = if seconds > 0.0 { tally.handshakes() as f64 / seconds } else { 0.0 };
+        let mut clients = tally.delays.peak_clients;
+        let mut generator_limits = tally.delays.describe(load.concurrency);
+        if load.rate.is_none() {
+            clients = load.concurrency.into();
+            if is_limited_by_open_files(load.concurrency) {
+                generator_limits.push(describe_client_limit(load.concurrency));
+            }
+        }
         Self {
             address: load.target.address().to_string(),
             negotiated: tally
@@ -126,6 +141,9 @@ impl Report {
                     worst_ms: millis(tally.max_latency),
                 })
                 .collect(),
+            clients,
+            max_latency_without_wait_ms: millis(tally.max_latency_without_wait),
+            generator_limits,
         }
     }
 }
@@ -161,7 +179,7 @@ impl fmt::Display for Report {
                 "{} with {}, {} at a time",
                 self.negotiated.join(", "),
                 self.address,
-                self.concurrency
+                self.clients
             )?;
         }
         if self.handshakes > 0 {
@@ -189,6 +207,9 @@ impl fmt::Display for Report {
                 Some(example) if example != reason => writeln!(f, " ({example})")?,
                 _ => writeln!(f)?,
             }
+        }
+        for limit in &self.generator_limits {
+            writeln!(f, "limit of the load generator: {limit}")?;
         }
         Ok(())
     }

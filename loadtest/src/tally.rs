@@ -7,6 +7,7 @@ use hdrhistogram::Histogram;
 
 use crate::failure::Failure;
 use crate::handshake::Negotiated;
+use crate::limits::Delays;
 
 /// Counts and latencies of handshakes.
 #[derive(Clone, Debug)]
@@ -22,6 +23,9 @@ pub struct Tally {
     pub(crate) in_flight: u64,
     /// Handshakes that succeeded at a fallback address.
     pub(crate) fallbacks: u64,
+    pub(crate) delays: Delays,
+    /// The longest latency of a successful handshake, without its wait for a free client.
+    pub(crate) max_latency_without_wait: Duration,
 }
 
 /// Failures of one category.
@@ -51,6 +55,8 @@ impl Tally {
             negotiated: None,
             in_flight: 0,
             fallbacks: 0,
+            delays: Delays::default(),
+            max_latency_without_wait: Duration::ZERO,
         }
     }
 
@@ -101,6 +107,9 @@ impl Tally {
         self.negotiated = self.negotiated.take().or(other.negotiated);
         self.in_flight += other.in_flight;
         self.fallbacks += other.fallbacks;
+        self.delays.merge(&other.delays);
+        self.max_latency_without_wait =
+            self.max_latency_without_wait.max(other.max_latency_without_wait);
     }
 
     /// Handshakes that succeeded.

@@ -1,5 +1,8 @@
 //! Runs `hsm-loadtest`. Because of this file, `cargo test` also builds it for the other tests.
 
+#![allow(clippy::unwrap_used, reason = "a test")]
+
+use std::net::TcpListener;
 use std::process::Command;
 
 #[test]
@@ -11,4 +14,32 @@ fn a_missing_file_is_a_usage_error_that_names_it() {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{stderr}");
     assert!(stderr.contains(file), "{stderr}");
+}
+
+/// Offers 200 handshakes to a server that never answers, with at most `files` open files.
+fn offer_to_a_silent_server(files: u32, options: &str) -> String {
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let ca = tempfile::NamedTempFile::new().unwrap();
+    let certificate = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap().cert;
+    std::fs::write(&ca, certificate.pem()).unwrap();
+    let script = format!(
+        "ulimit -n {files}; exec \"$0\" handshakes --connect {} --ca \"$1\" --count 200 \
+         --rate 1000000 --timeout 500ms {options}",
+        server.local_addr().unwrap()
+    );
+    let mut command = Command::new("sh");
+    command.args(["-c", &script, env!("CARGO_BIN_EXE_hsm-loadtest")]).arg(ca.path());
+    let stdout = String::from_utf8(command.output().unwrap().stdout).unwrap();
+    assert!(stdout.contains(" 200  timeout"), "{stdout}");
+    stdout
+}
+
+#[test]
+fn a_rate_gets_the_clients_that_it_needs_or_the_limit_is_named() {
+    let unlimited = offer_to_a_silent_server(1024, "");
+    assert!(!unlimited.contains("allows only"), "{unlimited}");
+    let given = offer_to_a_silent_server(1024, "--concurrency 100");
+    assert!(given.contains("--concurrency allows only 100 clients"), "{given}");
+    let few_files = offer_to_a_silent_server(164, "--concurrency 1000");
+    assert!(few_files.contains("(ulimit -Hn) allows only 100 clients"), "{few_files}");
 }

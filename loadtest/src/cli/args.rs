@@ -9,6 +9,7 @@ use clap::{Args, Parser, Subcommand};
 use crate::drill::{
     Adaptation, Drill, DrillError, DrillReport, Fault, LatencyLimit, Replica, RoundReport, Trigger,
 };
+use crate::limits::{MAX_CLIENTS, reserve_clients};
 use crate::load::Load;
 use crate::report::Report;
 use crate::schedule::LoadLimit;
@@ -182,8 +183,9 @@ impl DrillArgs {
         on_round: impl FnMut(&RoundReport),
     ) -> Result<DrillReport, DrillError> {
         let restart = self.max_restart.map_or(LatencyLimit::Added, |_| LatencyLimit::Total);
-        let earlier_latency =
-            Duration::from_secs_f64(before.map_or(0.0, |report| report.latency_ms.max) / 1e3);
+        let earlier_latency = Duration::from_secs_f64(
+            before.map_or(0.0, |report| report.max_latency_without_wait_ms) / 1e3,
+        );
         let adaptation = Adaptation { latency: self.latency_limit(), restart, earlier_latency };
         drill.run_adapted(adaptation, on_round).await
     }
@@ -277,11 +279,11 @@ pub struct LoadArgs {
         help_heading = "Load"
     )]
     count: Option<u64>,
-    /// Maximum number of concurrent handshakes [default: 64]
+    /// Maximum number of concurrent handshakes [default: 64, or as many as --rate needs]
     #[arg(
         long,
         value_name = "N",
-        value_parser = clap::value_parser!(u16).range(1..=20_000),
+        value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_CLIENTS)),
         help_heading = "Load"
     )]
     pub concurrency: Option<u16>,
@@ -367,9 +369,8 @@ impl LoadArgs {
             verify_one_in: self.verify_one_in,
         };
         let duration = LoadLimit::Duration(self.duration.unwrap_or(DEFAULT_DURATION));
-        let concurrency = self.concurrency.unwrap_or(DEFAULT_CONCURRENCY);
-        // Each concurrent handshake needs a file descriptor.
-        keycore_files::raise_open_files(u64::from(concurrency) + 64);
+        let default = if self.rate.is_some() { MAX_CLIENTS } else { DEFAULT_CONCURRENCY };
+        let concurrency = reserve_clients(self.concurrency.unwrap_or(default));
         let mut target = new_target(&options, other_cas)?;
         // `TargetOptions` is released and exhaustive, so it can't carry the path.
         target.request.clone_from(&self.request);

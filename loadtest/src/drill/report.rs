@@ -88,6 +88,9 @@ impl fmt::Display for RoundReport {
         if let (Some(restart_ms), Some(pid)) = (self.back_after_ms, self.back_pid) {
             write!(f, ", back after {} as {pid}", format_ms(restart_ms))?;
         }
+        for limit in &self.load.generator_limits {
+            write!(f, "\n  limit of the load generator: {limit}")?;
+        }
         for problem in &self.problems {
             write!(f, "\n  FAILED: {problem}")?;
         }

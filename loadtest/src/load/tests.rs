@@ -95,7 +95,7 @@ fn an_open_loop_follows_its_schedule() {
 }
 
 #[test]
-fn the_backlog_of_a_stalled_server_counts_as_timeouts() {
+fn the_backlog_of_a_stalled_server_counts_as_not_started() {
     let stalled = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let connect = stalled.local_addr().unwrap().to_string();
     let server = TestServer::start(Behaviour::Silent);
@@ -103,9 +103,30 @@ fn the_backlog_of_a_stalled_server_counts_as_timeouts() {
     let timeout = Duration::from_millis(100);
     let load = load(&options, LoadLimit::Duration(timeout));
     let tally = run(Load { rate: Some(200.0), concurrency: 1, timeout, ..load });
-    assert_eq!(categories(&tally), [("timeout", 20)]);
+    assert_eq!(tally.failed_by("timeout") + tally.failed_by("not started"), 20);
+    assert!(tally.failed_by("timeout") <= 2, "{:?}", tally.failures);
     stalled.set_nonblocking(true).unwrap();
     assert!(stalled.incoming().take_while(Result::is_ok).count() <= 2);
+}
+
+#[test]
+fn an_open_loop_reuses_its_clients_and_names_their_limit() {
+    let server = TestServer::start(Behaviour::Normal(200));
+    let options = crate::TargetOptions { resume: true, ..server.options() };
+    let report = |rate, concurrency| {
+        let load = Load { rate: Some(rate), concurrency, ..load(&options, LoadLimit::Count(30)) };
+        crate::Report::new(&load, Duration::ZERO, &run(load.clone()))
+    };
+    let unlimited = report(50.0, 500);
+    assert_eq!(unlimited.handshakes, 30);
+    assert_eq!(server.handshake_counts().0, unlimited.clients as u64, "the others resume");
+    assert!(!unlimited.to_string().contains("allows only"), "{unlimited}");
+
+    let limited = report(1e6, 2);
+    assert_eq!((limited.handshakes, limited.clients), (30, 2));
+    let expected = "--concurrency allows only 2 clients, so 28 handshakes waited";
+    assert!(limited.to_string().contains(expected), "{limited}");
+    assert!(limited.max_latency_without_wait_ms < limited.latency_ms.max);
 }
 
 #[test]

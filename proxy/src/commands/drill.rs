@@ -44,7 +44,7 @@ const MIN_RESTART_TIMEOUT: Duration = Duration::from_secs(10);
     mut_arg("around", |arg| arg.default_value("3s")),
     mut_arg("rate", |arg| arg.default_value("50")),
     mut_arg("concurrency", |arg| arg.help(
-        "Maximum number of concurrent handshakes [default: twice --rate]"
+        "Maximum number of concurrent handshakes [default: as many as --rate needs]"
     )),
     mut_arg("max_latency", |arg| arg.help(
         "Maximum allowed handshake latency [default: 1s more than the worst before the fault, or \
@@ -153,7 +153,8 @@ pub(crate) fn run(options: &DrillArgs, config: &Config, round: u32) -> Result<Dr
         let start = SignatureCounts::fetch(admin);
         let before = run_load(&load, "before:  ").await?;
         if before.failed > 0 || before.handshakes == 0 {
-            let reasons: Vec<_> = before.examples.values().cloned().collect();
+            let mut reasons: Vec<_> = before.examples.values().cloned().collect();
+            reasons.extend(before.generator_limits);
             let total = before.failed + before.handshakes;
             return Err(Error::BaselineFailed {
                 failed: before.failed,
@@ -237,9 +238,6 @@ fn plan(
         let listeners = config.proxy.listen.iter().copied().filter(|it| site.listens_on(*it));
         options.connect = Some(address_of(&listeners.collect::<Vec<_>>())?.to_string());
     }
-    // A frozen engine may stall all handshakes while new ones keep starting.
-    let stalled = options.load.rate.unwrap_or_default() * 2.0;
-    options.load.concurrency.get_or_insert(stalled.clamp(16.0, 2_000.0) as u16);
     let duration = options.duration_with(options.frozen);
     options.load.duration.get_or_insert(duration);
     options.max_restart.get_or_insert(options.frozen.max(MIN_RESTART_TIMEOUT));

@@ -57,6 +57,8 @@ pub(super) struct Phase {
     /// Signatures per engine, including those for other clients. `None` if the proxy's status
     /// report was unavailable.
     signed_by: Option<BTreeMap<String, u64>>,
+    /// The limits that the load generator itself has reached.
+    generator_limits: Vec<String>,
 }
 
 impl EngineReport {
@@ -83,6 +85,7 @@ impl Phase {
             p99_ms: report.latency_ms.p99,
             worst_ms: report.latency_ms.max,
             signed_by,
+            generator_limits: report.generator_limits.clone(),
         }
     }
 
@@ -125,9 +128,15 @@ impl fmt::Display for DrillReport {
         }
         writeln!(f, "\nfull handshakes with {} at {}:\n", self.site, self.address)?;
         writeln!(f, "         handshakes  failed       p50       p99     worst  signed by")?;
-        self.before.write("before", f)?;
-        self.during.write("during", f)?;
-        self.after.write("after", f)?;
+        let phases = [("before", &self.before), ("during", &self.during), ("after", &self.after)];
+        for (name, phase) in phases {
+            phase.write(name, f)?;
+        }
+        for (name, phase) in phases {
+            for limit in &phase.generator_limits {
+                writeln!(f, "\nlimit of the load generator ({name}): {limit}")?;
+            }
+        }
         if self.during.signed_by.is_none() {
             writeln!(
                 f,
