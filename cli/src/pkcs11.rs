@@ -109,7 +109,7 @@ impl Check {
         report.push(("signature", self.sign(&session)?));
         let data: serde_json::Map<_, _> =
             report.iter().map(|(name, value)| ((*name).to_owned(), json!(value))).collect();
-        Ok(Output::new(fields(&report), data))
+        Ok(Output::new(fields(&report), data).warnings(libp11_warning(&session)?))
     }
 
     fn library(&self) -> Result<PathBuf, CliError> {
@@ -272,6 +272,32 @@ fn objects(session: &Session) -> Result<String, CliError> {
         text.push_str(&format!("; no key has the id of {}", orphans.join(", ")));
     }
     Ok(text)
+}
+
+/// Returns a warning about private keys that are neither RSA nor EC keys. One such key makes libp11
+/// 0.4.12, the OpenSSL engine of Debian 12, fail to list any key of the token.
+fn libp11_warning(session: &Session) -> Result<Option<String>, CliError> {
+    let list_error = |error| library_error("can't list the keys", &error, LOG_ADVICE);
+    let keys = session.find_objects(&[Attribute::Class(ObjectClass::PRIVATE_KEY)]);
+    let supported = [KeyType::RSA, KeyType::EC].map(Attribute::KeyType);
+    let mut labels = Vec::new();
+    for key in keys.map_err(list_error)? {
+        let attributes = session
+            .get_attributes(key, &[AttributeType::KeyType, AttributeType::Label])
+            .map_err(list_error)?;
+        if !supported.iter().any(|kind| attributes.contains(kind)) {
+            labels.extend(attributes.iter().filter_map(parse_label));
+        }
+    }
+    if labels.is_empty() {
+        return Ok(None);
+    }
+    labels.sort();
+    Ok(Some(format!(
+        "OpenSSL's engine (libp11 0.4.12) finds no key on this token, because these are neither \
+         RSA nor EC keys: {}. Other programs and OpenSSL's provider are not affected",
+        labels.join(", ")
+    )))
 }
 
 fn parse_label(attribute: &Attribute) -> Option<String> {

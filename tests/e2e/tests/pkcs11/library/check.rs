@@ -3,6 +3,7 @@
 use std::fs;
 
 use hsm_e2e::{CommandOutput, Token, binary, run, write_private};
+use keycore_wire::{Attributes, KeyAlgorithm};
 use rustix::process::Signal;
 
 fn check(token: &Token, options: &str) -> CommandOutput {
@@ -79,4 +80,16 @@ fn the_first_problem_is_reported() {
     );
     let report = check(&token, "--token web --key rsa").success();
     assert!(report.contains("with the key \"rsa\", 256 bytes, verified"), "{report}");
+}
+
+#[test]
+fn keys_that_stop_openssls_engine_are_named() {
+    let token = Token::start();
+    write_private(&token.installation().path("pin"), Token::PIN);
+    token.generate_key("edwards", KeyAlgorithm::Ed25519, Attributes::SIGN);
+    let output = check(&token, "--token web --key rsa");
+    assert_eq!(output.code, Some(0), "{output:?}");
+    let (_, named) = output.stderr.split_once("neither RSA nor EC keys: ").unwrap();
+    assert!(named.contains("\"edwards\""), "{named}");
+    assert!(!named.contains("\"rsa\"") && !named.contains("\"ec\""), "{named}");
 }
