@@ -17,7 +17,7 @@ mod write;
 
 pub(crate) use output::{CryptoResult, OutputFile};
 pub(crate) use reserved::ReservedFile;
-pub(crate) use write::write;
+pub(crate) use write::{write, write_through_links};
 
 /// Returns whether the path is `-` or another name of standard output.
 pub(crate) fn is_standard_output(path: &Path) -> bool {

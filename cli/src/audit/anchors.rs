@@ -256,7 +256,7 @@ pub(super) fn show(
         if file::is_standard_output(path) {
             return Ok(Output::bytes(content.into(), file));
         }
-        file::write(path, &content, 0o644, force || is_older_anchor_file(path))?;
+        file::write_through_links(path, &content, 0o644, force || is_older_anchor_file(path))?;
         text.push_str(&format!("wrote them to {}", path.display()));
     }
     Ok(Output::new(text, file))

@@ -50,7 +50,7 @@ pub(crate) struct IssueClient {
 impl ClientRequest {
     pub(super) fn run(&self) -> Result<Output, CliError> {
         self.out.check()?;
-        if self.out.is_path(&self.key_out) {
+        if self.out.is_path(&self.key_out)? {
             return Err(CliError::Usage(
                 "--key-out and --out are the same file: the request would replace the key"
                     .to_owned(),

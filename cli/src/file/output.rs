@@ -7,7 +7,7 @@ use keycore_wire::MAX_CRYPTO_INPUT;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use super::{is_standard_output, write};
+use super::{is_standard_output, write, write_through_links};
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -21,7 +21,7 @@ pub(crate) struct OutputFile {
     #[arg(long = "out", value_name = "FILE")]
     out: Option<PathBuf>,
 
-    /// Replace the file if it exists
+    /// Replace the file if it exists, or the target of a symbolic link
     #[arg(long, requires = "out")]
     force: bool,
 }
@@ -41,14 +41,13 @@ impl OutputFile {
     /// Checks that the result can be written, before the engine does any work or consumes an
     /// approval.
     pub(crate) fn check(&self) -> Result<(), CliError> {
-        match self.file() {
+        match self.follow_links()?.file() {
             Some(path) => write::check_writable(path, MAX_RESULT_LEN, self.force),
             None => Ok(()),
         }
     }
 
-    /// Returns the options for writing to the target of a symbolic link. This is only for public
-    /// content: a secret replaces the link, so that it is stored where the user has asked.
+    /// Returns the options for writing to the target of a symbolic link.
     pub(crate) fn follow_links(&self) -> Result<Self, CliError> {
         let out = match self.file() {
             Some(path) => Some(write::follow_links(path, self.force)?),
@@ -69,13 +68,16 @@ impl OutputFile {
 
     /// Writes the file, if one is named.
     pub(crate) fn save(&self, content: &[u8], mode: u32) -> Result<(), CliError> {
-        self.file().map_or(Ok(()), |path| write(path, content, mode, self.force))
+        match self.file() {
+            Some(path) => write_through_links(path, content, mode, self.force),
+            None => Ok(()),
+        }
     }
 
-    /// Returns whether `--out` is `path`. Links are not resolved.
-    pub(crate) fn is_path(&self, path: &Path) -> bool {
-        let absolute = |path: &Path| std::path::absolute(path).ok();
-        self.out.as_deref().is_some_and(|out| absolute(out) == absolute(path))
+    /// Returns whether `--out` leads to `path`, which need not exist yet.
+    pub(crate) fn is_path(&self, path: &Path) -> Result<bool, CliError> {
+        let Some(out) = self.follow_links()?.out else { return Ok(false) };
+        Ok(out == path || canonical(&out).is_some_and(|out| Some(out) == canonical(path)))
     }
 
     /// Writes public text to the file, or prints it. `description` names it in messages, and the
@@ -133,6 +135,12 @@ impl OutputFile {
             Err(failure) => Err(failure),
         }
     }
+}
+
+/// Returns the path with a canonical directory, or `None` if there is no such directory.
+fn canonical(path: &Path) -> Option<PathBuf> {
+    let path = std::path::absolute(path).ok()?;
+    Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?))
 }
 
 #[cfg(test)]

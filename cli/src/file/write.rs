@@ -22,6 +22,16 @@ pub(crate) fn write(path: &Path, content: &[u8], mode: u32, replace: bool) -> Re
     written.map_err(|source| write_error(path, source))
 }
 
+/// Like [`write()`], but replaces the target of a symbolic link, and keeps the link.
+pub(crate) fn write_through_links(
+    path: &Path,
+    content: &[u8],
+    mode: u32,
+    replace: bool,
+) -> Result<(), CliError> {
+    write(&follow_links(path, replace)?, content, mode, replace)
+}
+
 /// Checks that [`write()`] could write `size` bytes, without changing anything.
 pub(super) fn check_writable(path: &Path, size: usize, replace: bool) -> Result<(), CliError> {
     if matches!(Target::classify(path, replace)?, Target::Stream) {

@@ -1,6 +1,6 @@
 //! The files that `hsm` writes and reads, and its warnings before destructive operations.
 
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt, symlink};
 
 use hsm_e2e::{CommandOutput, Installation, InstallationOptions, run, tool, write_private};
 
@@ -82,6 +82,37 @@ fn output_is_valid_input_and_files_are_not_overwritten() {
     web("key public k --out k.pem").success();
     let verify = ["dgst", "-sha256", "-verify", "k.pem", "-signature", "long.sig", "long"];
     run(&mut cluster.command(&openssl, &verify)).success();
+}
+
+#[test]
+fn force_replaces_the_target_of_a_symbolic_link() {
+    let cluster = active_cluster();
+    let web = |line: &str| as_user(&cluster, "web", line);
+    let target = cluster.path("target");
+    symlink("target", cluster.path("link")).unwrap();
+    web("key generate-asymmetric-pair ec --curve p256 --label k").success();
+    for (line, is_secret) in [
+        ("cert ca-init --key k --cn Root", false),
+        ("cert ca-init --key k --renew link", false),
+        ("cert csr --key k --cn Root", false),
+        ("key public k", false),
+        ("audit anchors", false),
+        ("audit public-key", false),
+        ("crypto random", true),
+    ] {
+        let before = std::fs::read(&target).ok();
+        assert_eq!(web(&format!("{line} --out link")).code, Some(73), "{line}");
+        web(&format!("{line} --out link --force")).success();
+        assert!(cluster.path("link").is_symlink(), "{line}");
+        assert_ne!(std::fs::read(&target).ok(), before, "{line}");
+        assert!(!is_secret || target.metadata().unwrap().mode() & 0o777 == 0o600, "{line}");
+    }
+
+    // A request must not replace its new key through a link.
+    symlink(".", cluster.path("here")).unwrap();
+    symlink("here/ann.key", cluster.path("ann.csr")).unwrap();
+    let refused = web("cert client-request --cn ann --key-out ann.key --out ann.csr --force");
+    assert!(refused.stderr.contains("the same file"), "{refused:?}");
 }
 
 #[test]
