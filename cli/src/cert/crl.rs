@@ -26,6 +26,9 @@ const LISTED_AFTER_EXPIRY: Duration = Duration::days(400);
 /// replaced the file, so this many concurrent commands all succeed.
 const MAX_ATTEMPTS: usize = 256;
 
+/// Maximum number of serial numbers in a warning.
+const MAX_NAMED_SERIALS: usize = 10;
+
 #[derive(Args)]
 pub(crate) struct Crl {
     #[command(flatten)]
@@ -98,7 +101,7 @@ impl Crl {
             "revoked": new.len(),
             "added": added,
             "removed": removed,
-            "imported": imported,
+            "imported": imported.len(),
             "may_be_incomplete": gap.is_some(),
         });
         let counts = format!("{} revoked, {added} added, {removed} removed", new.len());
@@ -117,12 +120,7 @@ impl Crl {
             state.save(engine.direct()?).err().map(|error| {
                 format!("can't record the list's number, or guard the CA's key: {error}")
             }),
-            (imported > 0).then(|| {
-                format!(
-                    "the CA's records lacked {imported} of the file's entries or their reasons, \
-                     which were kept"
-                )
-            }),
+            (!imported.is_empty()).then(|| describe_kept(&imported)),
             gap.map(|cause| {
                 format!(
                     "this list may be incomplete, because {cause}. If the CA's last list was \
@@ -163,6 +161,7 @@ impl ImportCrl {
             let lists = list_file::read_own(&self.file, &ca)?;
             let Merged { entries, imported, state } = Merged::new(engine, &ca, &lists)?;
             state.save(engine.direct()?)?;
+            let imported = imported.len();
             let listed = serials(&lists);
             let undone = entries.values().filter(|it| it.undone && listed.contains(&it.serial));
             let undone = undone.count();
@@ -178,8 +177,8 @@ impl ImportCrl {
 /// A CA's records, completed from lists that it has signed.
 struct Merged {
     entries: Entries,
-    /// The number of entries that the records lacked, or had without a compromise.
-    imported: usize,
+    /// The serial numbers that the records lacked, or had with a less grave reason.
+    imported: Vec<String>,
     state: ListState,
 }
 
@@ -227,6 +226,17 @@ fn next_list(
         list.this_update = list.this_update.max(now.min(previous + Duration::SECOND));
     }
     Ok(list)
+}
+
+/// Returns the warning about revocations that only the replaced file had.
+fn describe_kept(serials: &[String]) -> String {
+    let count = serials.len();
+    let named = serials[..count.min(MAX_NAMED_SERIALS)].join(", ");
+    let rest = if count > MAX_NAMED_SERIALS { " and more; see hsm cert list" } else { "" };
+    format!(
+        "the CA's records lacked {count} of the file's entries or their reasons, so these stay \
+         revoked: {named}{rest}"
+    )
 }
 
 fn serials(lists: &[RevocationList]) -> BTreeSet<String> {

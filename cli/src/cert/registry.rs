@@ -116,14 +116,14 @@ impl Registry {
         )
     }
 
-    /// Completes `known` from `lists`, and returns the number of added or changed entries. They are
-    /// also recorded, except in a proposal.
+    /// Completes `known` from `lists`, and returns the serial numbers of the added or changed
+    /// entries. They are also recorded, except in a proposal.
     pub(super) fn import(
         &self,
         engine: &UserClient,
         lists: &[RevocationList],
         known: &mut Entries,
-    ) -> Result<usize, CliError> {
+    ) -> Result<Vec<String>, CliError> {
         let mut new = Entries::new();
         for entry in lists.iter().flat_map(|list| &list.entries).map(Entry::from_revocation) {
             let old = new.get(&entry.serial).or_else(|| known.get(&entry.serial));
@@ -132,7 +132,7 @@ impl Registry {
             }
         }
         if new.is_empty() {
-            return Ok(0);
+            return Ok(Vec::new());
         }
         let issued = self.read(engine, ISSUED)?;
         for (serial, entry) in &mut new {
@@ -151,8 +151,9 @@ impl Registry {
             }
             audit(engine, "ImportRevocations", &json!({ "ca": self, "entries": records.len() }))?;
         }
+        let serials = new.keys().cloned().collect();
         known.append(&mut new);
-        Ok(records.len())
+        Ok(serials)
     }
 
     /// Records that a revocation list is being processed. As a change, this brings the engine up to

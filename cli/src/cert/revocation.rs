@@ -8,7 +8,7 @@ use keycore_wire::{KeyInfo, UnixMillis};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
-use super::guard::{guard_key, guard_own_key};
+use super::guard::guard_own_key;
 use super::read;
 use super::registry::{Entry, Registry, millis};
 use super::signing::load_key;
@@ -182,8 +182,11 @@ impl Unrevoke {
             entry.undone = true;
             registry.set(engine, &entry)?;
             let text = format!("undid the revocation of {serial} {}", entry.subject);
-            let output = Output::new(text.trim_end(), to_json(&entry))
-                .note("It is accepted again once you install a new revocation list: hsm cert crl.");
+            let output = Output::new(text.trim_end(), to_json(&entry)).note(
+                "It is refused until you install a revocation list without it: hsm cert crl. If \
+                 the replaced list has a graver reason for it, that command revokes it again and \
+                 names it; then repeat both commands.",
+            );
             Ok(output.warnings(guard_own_key(engine.direct()?, &ca)))
         })
     }
@@ -195,9 +198,13 @@ pub(super) fn record_issue(
     (ca, key): (&Certificate, &KeyInfo),
     issued: &Certificate,
 ) -> Result<(bool, Vec<String>), CliError> {
-    let unguarded = guard_key(engine, ca);
+    let mut unguarded = None;
     let unrecorded = match is_owner(engine, key) {
-        Ok(true) => Registry::new(ca)?.record(engine.direct()?, issued),
+        Ok(true) => {
+            unguarded = guard_own_key(engine.direct()?, ca);
+            Registry::new(ca)?.record(engine.direct()?, issued)
+        }
+        // Another user can neither guard the key, nor see whether the owner has.
         Ok(false) => Some(
             "the CA has no record of this certificate, because another user owns its key; keep \
              the file, so that the owner can revoke it"

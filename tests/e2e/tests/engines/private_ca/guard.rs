@@ -61,8 +61,12 @@ fn a_command_that_cannot_guard_the_key_says_so() {
     let cluster = &with_root("max-objects = 2\n");
     let key = hsm(cluster, "key share ca --with web");
     let shared = format!("--issuer ca.pem --issuer-key id:{}", key["id"].as_str().unwrap());
+    let line = format!("cert ca-init --key id:{} --cn Shared", key["id"].as_str().unwrap());
+    let created = cluster.as_user("web", &line);
+    assert!(created.code == Some(0) && created.stderr.contains(WARNING), "{created:?}");
+    // The owner has guarded this CA.
     let issued = cluster.as_user("web", &ISSUE.replace("$CA", &shared));
-    assert!(issued.code == Some(0) && issued.stderr.contains(WARNING), "{issued:?}");
+    assert!(issued.code == Some(0) && !issued.stderr.contains(WARNING), "{issued:?}");
     assert!(!shell(cluster, &format!("hsm {ISSUE} 2>&1")).contains(WARNING));
 
     shell(cluster, "for n in 1 2 3; do hsm object create --label crl:$n --file ca.pem; done");

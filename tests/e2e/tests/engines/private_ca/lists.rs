@@ -305,6 +305,13 @@ fn a_later_compromise_replaces_a_hold() {
     assert_eq!(compromised(), 2);
     hsm(cluster, "cert unrevoke $CA --serial 03");
     assert_eq!(compromised(), 1);
+
+    // The published compromise is graver than the hold that is undone.
+    hsm(cluster, "cert revoke $CA --serial 04 --reason certificate-hold");
+    let undo = format!("hsm cert unrevoke $CA --serial 04 2>&1; hsm {PUBLISH} 2>&1");
+    let output = shell(cluster, &undo);
+    assert!(output.contains("repeat both") && output.contains("stay revoked: 04"), "{output}");
+    assert!(shell(cluster, &undo).contains("0 revoked"));
 }
 
 #[test]
@@ -322,12 +329,11 @@ fn a_list_keeps_its_link_and_its_encoding() {
     shell(cluster, "openssl crl -inform DER -in www/list -out list.pem");
     assert!(is_revoked(cluster, "-crl_check -CRLfile list.pem", "ann.pem"));
 
-    // A secret never follows a link.
+    // A secret also follows the link, and the target is no longer public.
     hsm(cluster, "key generate-symmetric aes --label aes --usage encrypt");
     hsm(cluster, "crypto encrypt --key aes --data-file ca.pem --out encrypted");
-    shell(cluster, "cp www/list before");
     hsm(cluster, "crypto decrypt --key aes --data-file encrypted --out ca.crl --force");
-    shell(cluster, "cmp before www/list; test ! -L ca.crl");
+    assert_eq!(shell(cluster, "cmp ca.pem www/list; test -L ca.crl; stat -c %a www/list"), "600\n");
 }
 
 #[test]
