@@ -1,6 +1,5 @@
 //! Draws the plots of docs/performance.md from the stored results.
 
-mod overload;
 mod page;
 
 use std::path::Path;
@@ -23,7 +22,7 @@ const GRID: &str = "stroke=\"#8b949e\" stroke-opacity=\".3\"";
 /// Returns `None` if the report lacks a figure or has no row for the plot.
 type Plot = fn(&Value) -> Option<Chart>;
 
-const PLOTS: [(&str, Plot); 2] = [("overload", overload::plot), ("page", page::plot)];
+const PLOTS: [(&str, Plot); 1] = [("page", page::plot)];
 
 /// A position in pixels, from the top left corner.
 type Position = (f64, f64);
