@@ -116,20 +116,26 @@ impl<'a> Entry<'a> {
         append!(line, "}");
     }
 
-    /// Appends `host ident user [date] "request" status bytes`.
+    /// Appends `host ident user [date] "request" status bytes`. An empty body is `-`, as in Apache.
     pub(super) fn common(&self, line: &mut Vec<u8>) {
+        self.append_up_to_status(line);
+        if self.bytes == 0 { "-".append_to(line) } else { self.bytes.append_to(line) }
+    }
+
+    /// Appends the fields of [`Self::common`] and `"referer" "user agent"`. An empty body is `0`,
+    /// as in nginx: parsers of its format require a number.
+    pub(super) fn combined(&self, line: &mut Vec<u8>) {
+        let field = |value: Option<&'a [u8]>| Quoted(value.unwrap_or(b"-"));
+        self.append_up_to_status(line);
+        append!(line, self.bytes, " \"", field(self.referer()));
+        append!(line, "\" \"", field(self.user_agent()), "\"");
+    }
+
+    fn append_up_to_status(&self, line: &mut Vec<u8>) {
         append_client(line, self.client, self.user);
         append!(line, " [", Ncsa(self.received), "] \"", Quoted(self.method.as_str().as_bytes()));
         append!(line, " ", Quoted(self.target.as_bytes()), " ", self.version);
         append!(line, "\" ", self.status, " ");
-        if self.bytes == 0 { "-".append_to(line) } else { self.bytes.append_to(line) }
-    }
-
-    /// Appends [`Self::common`] and `"referer" "user agent"`.
-    pub(super) fn combined(&self, line: &mut Vec<u8>) {
-        let field = |value: Option<&'a [u8]>| Quoted(value.unwrap_or(b"-"));
-        self.common(line);
-        append!(line, " \"", field(self.referer()), "\" \"", field(self.user_agent()), "\"");
     }
 
     fn user_agent(&self) -> Option<&'a [u8]> {

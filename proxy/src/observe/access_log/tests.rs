@@ -79,6 +79,13 @@ fn json_common_and_combined_formats() {
 }
 
 #[test]
+fn an_empty_body_is_logged_as_in_apache_and_nginx() {
+    let entry = Entry { status: 304, bytes: 0, ..entry("/", None, None) };
+    assert!(line(&entry, Entry::common).ends_with("\" 304 -"));
+    assert!(line(&entry, Entry::combined).ends_with("\" 304 0 \"-\" \"-\""));
+}
+
+#[test]
 fn the_upstream_and_its_timings_are_logged() {
     let record = UpstreamRecord::recording();
     record.begin(&"http://127.0.0.1:3000".into());
