@@ -59,7 +59,7 @@ impl Capacity {
             let added = new_size - *size;
             let previous_surplus = self
                 .surplus
-                .fetch_update(AcqRel, Acquire, |surplus| Some(surplus.saturating_sub(added)));
+                .try_update(AcqRel, Acquire, |surplus| Some(surplus.saturating_sub(added)));
             self.semaphore.add_permits(added.saturating_sub(previous_surplus.unwrap_or_default()));
         } else {
             let removed = *size - new_size;
@@ -70,7 +70,7 @@ impl Capacity {
 
     fn is_surplus(&self) -> bool {
         self.surplus.load(Relaxed) > 0
-            && self.surplus.fetch_update(AcqRel, Acquire, |surplus| surplus.checked_sub(1)).is_ok()
+            && self.surplus.try_update(AcqRel, Acquire, |surplus| surplus.checked_sub(1)).is_ok()
     }
 }
 

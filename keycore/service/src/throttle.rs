@@ -48,7 +48,7 @@ impl Throttle {
         let take_token = |full_at: u64| {
             (full_at <= now + self.tolerance_ms).then(|| full_at.max(now) + self.period_ms)
         };
-        if self.full_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take_token).is_err() {
+        if self.full_at.try_update(Ordering::Relaxed, Ordering::Relaxed, take_token).is_err() {
             self.suppressed.fetch_add(1, Ordering::Relaxed);
             return None;
         }

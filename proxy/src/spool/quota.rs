@@ -63,7 +63,7 @@ impl Reservation {
         }
         let Quota { used, limit } = &self.quota;
         let add = |used: u64| used.checked_add(size - self.size).filter(|total| total <= limit);
-        let has_grown = used.fetch_update(Relaxed, Relaxed, add).is_ok();
+        let has_grown = used.try_update(Relaxed, Relaxed, add).is_ok();
         if has_grown {
             self.size = size;
         }

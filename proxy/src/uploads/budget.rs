@@ -72,7 +72,7 @@ impl Grant {
         }
         let Budget { limit, used, log } = self.budget;
         let mut granted = self.size;
-        let _unchanged = used.fetch_update(Relaxed, Relaxed, |used| {
+        let _unchanged = used.try_update(Relaxed, Relaxed, |used| {
             let others = used - self.size;
             granted = (limit.saturating_sub(others) / 2).clamp(self.size, wanted);
             (granted > self.size).then_some(others + granted)

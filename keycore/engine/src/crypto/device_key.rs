@@ -144,7 +144,7 @@ impl DeviceKey {
         }
         let increment = |count| (count < MAX_RESTARTS).then_some(count + 1);
         let counted =
-            self.wrong_signatures.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment);
+            self.wrong_signatures.try_update(Ordering::Relaxed, Ordering::Relaxed, increment);
         devices.report_wrong_signature(&self.device, &self.reference, counted.is_ok());
         Ok(None)
     }

@@ -61,7 +61,7 @@ impl Recording {
         if reserved > self.reserved {
             let grow =
                 |used| Some(used + reserved - self.reserved).filter(|it| *it <= memory_share());
-            if PROCESS_BYTES.fetch_update(Relaxed, Relaxed, grow).is_err() {
+            if PROCESS_BYTES.try_update(Relaxed, Relaxed, grow).is_err() {
                 return false;
             }
         }
