@@ -8,7 +8,8 @@ sites, settings, user.
 {{- $config := deepCopy .settings }}
 {{- if eq .root.Values.engine.store "volume" }}
 {{- /* Handshakes wait while the only engine pod restarts. */}}
-{{- $timeouts := dict "sign" "30s" "handshake" "35s" }}
+{{- /* The handshake timeout is the proxy's default, but older images have a shorter one. */}}
+{{- $timeouts := dict "sign" "30s" "handshake" "60s" }}
 {{- $defaults := dict "hsm" (dict "restart-wait" "30s") "timeouts" $timeouts }}
 {{- $config = mergeOverwrite $defaults $config }}
 {{- end }}
