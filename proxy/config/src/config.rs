@@ -22,6 +22,7 @@ mod host_header;
 mod hsm;
 mod http_settings;
 mod include;
+mod ineffective;
 mod ipv6;
 mod limits;
 mod log;
@@ -162,6 +163,14 @@ pub struct Config {
     /// Whether a table has `access-log = "on"`, although there is no `log.access`.
     #[serde(skip)]
     pub lacks_shared_log: bool,
+    /// Whether the file omits `proxy.listen`. It affects only warnings.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub has_default_listener: bool,
+    /// Warnings about how the file spells a route's `to`.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub slash_warnings: Vec<String>,
     /// Export of request traces to a collector.
     pub traces: TraceSettings,
     /// Defaults for every site, already applied by [`Config::parse`].
@@ -272,6 +281,8 @@ impl Config {
         }
         config.lacks_shared_log =
             config.log.access.is_none() && sources.iter().any(|it| log::is_turned_on(&it.text));
+        config.has_default_listener = ineffective::has_default_listener(&config, &sources[0].text);
+        config.slash_warnings = ineffective::trailing_slash_warnings(&config.route_rules, &sources);
         stream::append_to_sites(&mut config);
         config.sites.iter_mut().for_each(access::move_first_files);
         site::assign_names(&mut config.sites);

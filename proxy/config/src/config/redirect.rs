@@ -6,6 +6,7 @@ use http::uri::Uri;
 use http::{HeaderValue, Method, StatusCode};
 
 use super::headers::non_ascii_warning;
+use super::host::HostPattern;
 use super::template::{Part, Template, Variable};
 
 /// A redirect target, such as `redirect:https://www.example.org`.
@@ -124,6 +125,20 @@ impl Redirect {
     #[doc(hidden)]
     pub fn keeps_path(&self) -> bool {
         self.keeps_path
+    }
+
+    /// Returns the redirect to the same place that also keeps the request's path, if there is one.
+    /// `site` is the host that a relative target refers to.
+    pub(super) fn keeping_path(&self, site: &HostPattern) -> Option<Self> {
+        let has_one_host = !site.is_any() && site.wildcard_suffix().is_none();
+        let origin = match self.is_relative() {
+            true if has_one_host => format!("https://{}", site.to_url_host()),
+            true => return None,
+            false => String::new(),
+        };
+        let target = self.address.as_str().trim_end_matches('/');
+        let redirect = Self::new(&format!("{origin}{target}/"), self.kind).ok()?;
+        (redirect.keeps_path && !target.contains('$')).then_some(redirect)
     }
 
     /// Whether the target is a path of the same site.

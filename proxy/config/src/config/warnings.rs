@@ -1,6 +1,8 @@
 //! Warnings about settings that are valid but probably unintended.
 
-use super::{Config, Destination, Scheme, SiteSettings, access, dropped_headers, route, stream};
+use super::{
+    Config, Destination, Scheme, SiteSettings, access, dropped_headers, ineffective, route, stream,
+};
 
 const NO_SHARED_LOG: &str = "access-log = \"on\" logs nothing, because [log] has no `access`: set \
                              either key to a file or to \"stdout\"";
@@ -20,9 +22,13 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
             warnings.extend(route.warning());
             warnings.extend(route.preflight_warning());
             let serves_https = site.has_tls() && route.scheme != Some(Scheme::Http);
-            warnings.extend(site_warnings(&route.apply(site), serves_https));
+            let settings = route.apply(site);
+            warnings.extend(site_warnings(&settings, serves_https));
+            warnings.extend(ineffective::strip_prefix_warning(&route, &settings));
         }
     }
+    warnings.extend(ineffective::default_listener_warning(config));
+    warnings.extend(config.slash_warnings.iter().cloned());
     warnings.extend(exempt_load_balancer(config));
     warnings.extend(config.log.warnings());
     warnings.extend(config.lacks_shared_log.then(|| NO_SHARED_LOG.to_owned()));
