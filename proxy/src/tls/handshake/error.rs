@@ -79,7 +79,9 @@ pub(crate) enum HandshakeError {
 /// Returns rustls's message, or a clearer one.
 fn tls_error(error: &rustls::Error) -> String {
     if is_invalid_sni(error) {
-        return "invalid SNI: the client must send one host name, without a port".to_owned();
+        return "invalid SNI: the client must send one host name, without a port (with hey, add \
+                `-host NAME`)"
+            .to_owned();
     }
     if let rustls::Error::InvalidCertificate(CertificateError::Other(other)) = error
         && let Some(webpki::Error::UnsupportedCertVersion) = other.0.downcast_ref()
