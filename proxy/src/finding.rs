@@ -126,7 +126,7 @@ impl Kind {
             Self::ConfigBehind => "run `hsm-proxy reload`, which gives the reason",
             Self::Stale => "fix the file, and keep the previous key until then",
             Self::NoIntermediates => {
-                "install the leaf with exactly its own intermediates, or trust its root here"
+                "install the full chain from the CA: the certificate, and then its intermediates"
             }
             Self::KeyType => "give the site a certificate with a P-256, P-384 or RSA key",
             Self::NotStapled => "fetch a current response into the site's `ocsp` file",

@@ -37,16 +37,9 @@ pub(crate) enum SwitchUserError {
 /// Must be called before other threads are started: on Linux, credentials are per thread and are
 /// inherited by new threads.
 pub(crate) fn become_user(name: &str) -> Result<(), SwitchUserError> {
-    let query_ids = |flag: &str| -> Result<Vec<u32>, SwitchUserError> {
-        // id(1) also consults directory services, if the system is configured to use them.
-        let output =
-            Command::new("id").args([flag, "--", name]).output().map_err(SwitchUserError::Id)?;
-        let output = String::from_utf8_lossy(&output.stdout);
-        Ok(output.split_whitespace().filter_map(|number| number.parse().ok()).collect())
-    };
-    let user = query_ids("-u")?;
-    let group = query_ids("-g")?;
-    let groups = query_ids("-G")?;
+    let user = query_ids(name, "-u")?;
+    let group = query_ids(name, "-g")?;
+    let groups = query_ids(name, "-G")?;
     let ([user], [group]) = (&user[..], &group[..]) else {
         return Err(SwitchUserError::Unknown(name.to_owned()));
     };
@@ -68,6 +61,21 @@ pub(crate) fn become_user(name: &str) -> Result<(), SwitchUserError> {
             )
         })
         .map_err(|error| SwitchUserError::Denied(name.to_owned(), error.into()))
+}
+
+/// Whether the user `name` exists, and this process runs as somebody else.
+pub(crate) fn is_other_user(name: &str) -> bool {
+    let own = rustix::process::geteuid().as_raw();
+    query_ids(name, "-u").is_ok_and(|ids| ids.iter().any(|&uid| uid != own))
+}
+
+/// Returns the ids that id(1) prints for a user with `flag`; none if there is no such user.
+fn query_ids(name: &str, flag: &str) -> Result<Vec<u32>, SwitchUserError> {
+    // id(1) also consults directory services, if the system is configured to use them.
+    let output =
+        Command::new("id").args([flag, "--", name]).output().map_err(SwitchUserError::Id)?;
+    let output = String::from_utf8_lossy(&output.stdout);
+    Ok(output.split_whitespace().filter_map(|number| number.parse().ok()).collect())
 }
 
 /// Disables core dumps and debugger access (`RLIMIT_CORE` 0, `PR_SET_DUMPABLE` 0) to protect the

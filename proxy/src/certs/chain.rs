@@ -61,8 +61,8 @@ pub enum ChainError {
     /// The file contains a private key.
     #[error(
         "{} holds a private key: give the proxy the certificates only, import the key into the \
-         engine \
-         (`hsm key import`) and delete it from the file", .path.display()
+         engine (`hsm key import --usage tls-server`, or `tls-client` for a `client-cert`) and \
+         delete it from the file", .path.display()
     )]
     PrivateKey {
         /// The file.
@@ -265,7 +265,7 @@ fn keyword_hint(path: &Path) -> &'static str {
     match path.to_str().unwrap_or_default() {
         "internal" | "own-ca" | "self-signed" | "selfsigned" | "local" | "auto" | "letsencrypt" => {
             "; `cert` is a file, \"acme\" or \"cluster\". `hsm-proxy dev --config FILE` serves any \
-             site with a local certificate, and docs/certificates.md describes a private CA"
+             site with a local certificate, and docs/private-ca.md describes a private CA"
         }
         _ => "",
     }
@@ -279,15 +279,11 @@ pub(crate) fn names_cover(names: &[Box<str>], host: &HostPattern) -> bool {
     names.iter().any(|name| hsm_certs::name_covers(name, host.as_str()))
 }
 
-/// Returns the warning for a file that holds only this certificate; `None` if it is self-signed.
+/// Describes the gap in a file that holds only this certificate; `None` if it is self-signed.
 pub(crate) fn missing_intermediates(leaf: &X509Certificate<'_>) -> Option<String> {
     let issuer = leaf.issuer();
-    (issuer.as_raw() != leaf.subject().as_raw()).then(|| {
-        format!(
-            "{NO_INTERMEDIATES}: append the certificate of the issuer, \"{issuer}\", unless \
-             clients trust it directly"
-        )
-    })
+    (issuer.as_raw() != leaf.subject().as_raw())
+        .then(|| format!("{NO_INTERMEDIATES}, so clients may not know the issuer \"{issuer}\""))
 }
 
 /// Whether the issuer is the root in `ca.pem` beside the file, where `hsm setup` puts its own CA.

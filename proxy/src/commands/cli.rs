@@ -130,7 +130,8 @@ struct Run {
     /// Configuration file; see docs/configuration.md.
     #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG)]
     config: PathBuf,
-    /// The configuration to request from the controller; see docs/control.md [default: default].
+    /// The configuration to request from the controller; see docs/internals/control.md [default:
+    /// default].
     #[arg(long, value_name = "ID")]
     control_id: Option<String>,
 }
@@ -168,7 +169,13 @@ impl Check {
         let text = if self.json { outcome.to_json() } else { outcome.to_text() };
         // If the write fails, the exit code still gives the result.
         let _ = write!(std::io::stdout(), "{text}");
-        if outcome.is_good() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+        if outcome.is_good() {
+            return ExitCode::SUCCESS;
+        }
+        if let Some(tip) = self.service.sudo_tip() {
+            let _ = writeln!(std::io::stderr(), "tip: {tip}");
+        }
+        ExitCode::FAILURE
     }
 
     fn collect(&self) -> Result<check::Outcome, Box<dyn std::error::Error>> {

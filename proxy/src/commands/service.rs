@@ -1,7 +1,10 @@
 //! The options of the commands that act as the proxy's service.
 
 use super::target::{Selection, Target, TargetError};
-use crate::process::become_user;
+use crate::process::{become_user, is_other_user};
+
+/// The user that `hsm setup` and the packages create for the proxy.
+const SERVICE_USER: &str = "hsm-proxy";
 
 /// The configuration and the user of a proxy.
 #[derive(Debug, clap::Args)]
@@ -26,6 +29,17 @@ impl Service {
         self.enter_with(Selection::offline_target)
     }
 
+    /// Returns a tip if the command has run for the production proxy, but not as its user. It then
+    /// fails on files and sockets that only the proxy may open.
+    pub(super) fn sudo_tip(&self) -> Option<&'static str> {
+        let is_default = self.user.is_none() && self.selection.config.is_none();
+        let is_production = matches!(self.selection.offline_target(), Ok(Target::File(_)));
+        (is_default && is_production && is_other_user(SERVICE_USER)).then_some(
+            "this user may not open the proxy's files and the engines' sockets, which can cause \
+             these failures: run this with sudo",
+        )
+    }
+
     fn enter_with(
         &self,
         select: fn(&Selection) -> Result<Target, TargetError>,
@@ -39,7 +53,7 @@ impl Service {
             && matches!(&target, Target::File(file) if file.exists())
             && rustix::process::geteuid().is_root()
         {
-            become_user("hsm-proxy")?;
+            become_user(SERVICE_USER)?;
         }
         target.in_its_directory()
     }

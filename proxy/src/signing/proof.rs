@@ -28,7 +28,7 @@ pub enum ProofError {
     #[error(
         "the engines have no key of this user for the certificate: see `hsm key list` as that \
          user, reissue the certificate for an existing key, or import the key with `hsm key \
-         import`"
+         import --usage tls-server` (`tls-client` for a `client-cert`)"
     )]
     NoKey,
     /// The key exists, but has a different usage.

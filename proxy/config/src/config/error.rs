@@ -27,6 +27,7 @@ impl ConfigError {
         let message = error.message();
         let span = error.span();
         let improved = unknown_key_hint(message)
+            .or_else(|| escape_hint(text, span.as_ref()?.start))
             .or_else(|| array_of_tables_hint(text, span.as_ref()?))
             .or_else(|| {
                 let line = example::for_off_at(text, span.as_ref()?.start)?;
@@ -138,6 +139,11 @@ fn unknown_key_hint(message: &str) -> Option<String> {
     let (unknown, known) = unknown_key(message)?;
     let advice = foreign_directives::advice(unknown, &known)
         .or_else(|| (unknown == "include").then(|| "it belongs above the first table".to_owned()))
+        .or_else(|| {
+            // [hsm] has a `tls-ca` too, but a site's key is about its servers, not the engines.
+            let is_for_upstream = known.contains(&"hsts") && accepts("[[upstream]]", unknown);
+            is_for_upstream.then(|| "it belongs in an [[upstream]], which `to` names".to_owned())
+        })
         .or_else(|| table_with(unknown).map(|table| format!("it belongs in {table}")))
         .or_else(|| {
             let similar = nearest(unknown, known.iter().copied())?;
@@ -175,12 +181,24 @@ fn table_with(key: &str) -> Option<&'static str> {
         "[[stream]]",
         "[site-defaults]",
     ];
-    TABLES.into_iter().find(|table| {
-        // serde lists all keys of a table when it finds an unknown one.
-        let error = toml::from_str::<Config>(&format!("{table}\nno-such-key-at-all = 1")).err();
-        let unknown = error.as_ref().and_then(|error| unknown_key(error.message()));
-        unknown.is_some_and(|(_, known)| known.contains(&key))
-    })
+    TABLES.into_iter().find(|table| accepts(table, key))
+}
+
+fn accepts(table: &str, key: &str) -> bool {
+    // serde lists all keys of a table when it finds an unknown one.
+    let error = toml::from_str::<Config>(&format!("{table}\nno-such-key-at-all = 1")).err();
+    let unknown = error.as_ref().and_then(|error| unknown_key(error.message()));
+    unknown.is_some_and(|(_, known)| known.contains(&key))
+}
+
+/// Returns a hint if TOML's parser stopped at `position` within an escape sequence.
+fn escape_hint(text: &str, position: usize) -> Option<String> {
+    let (_, escape) = text.get(..position)?.rsplit_once('\\')?;
+    let digits = escape.strip_prefix(['x', 'u', 'U']).unwrap_or(escape);
+    let is_in_escape = digits.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let hint = "in double quotes, a backslash starts an escape sequence: use single quotes, as in \
+                '\\.php$'";
+    (is_in_escape && DeTable::parse(text).is_err()).then(|| hint.to_owned())
 }
 
 /// Returns a hint if an array of tables (`[[site]]`) was written as a single table or a value.
@@ -230,6 +248,30 @@ mod tests {
         ] {
             let error = Config::parse(&format!("[[site]]\nhost = 'a'\n{line}")).unwrap_err();
             assert!(error.message().contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn natural_mistakes_get_advice_that_is_safe_to_follow() {
+        for (line, expected) in [
+            ("tls-ca = '/ca.pem'", "it belongs in an [[upstream]]"),
+            ("[[route]]\ntls-ca = '/ca.pem'", "it belongs in an [[upstream]]"),
+            ("[site-defaults]\nclient-cert = '/c.pem'", "it belongs in an [[upstream]]"),
+            ("password-file = '/p'", "it belongs in [hsm]"),
+            ("hsts = true", "write it as \"max-age=31536000\""),
+            ("hsts = { max-age = 1 }", "hsts = \"max-age=31536000\""),
+            ("to = 'fastcgi://127.0.0.1:9000'", "\"PHP through a web server\""),
+            ("to = 'fcgi:///run/php/php-fpm.sock'", "\"PHP through a web server\""),
+            ("to = 'uwsgi://unix:/run/app.sock'", "only HTTP"),
+            (r#"body = "\.php$""#, r"use single quotes, as in '\.php$'"),
+            (r#"body = "^/\d+""#, "use single quotes"),
+            (r#"body = "\users""#, "use single quotes"),
+        ] {
+            let text = format!("[[site]]\nhost = 'a'\ncert = '/c'\n{line}");
+            let has_to = line.starts_with("to ");
+            let text = if has_to { text } else { text.replacen('\n', "\nto = 'http://b'\n", 1) };
+            let error = Config::parse(&text).unwrap_err();
+            assert!(error.message().contains(expected), "{line}: {error}");
         }
     }
 

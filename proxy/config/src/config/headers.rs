@@ -153,8 +153,8 @@ impl FromStr for Hsts {
     type Err = InvalidField;
 
     fn from_str(text: &str) -> Result<Self, InvalidField> {
-        const SYNTAX_HINT: &str = "write it as \"max-age=31536000; includeSubDomains\", in \
-                                   seconds, optionally followed by `preload`";
+        const SYNTAX_HINT: &str = "write it as \"max-age=31536000\", in seconds; the only other \
+                                   directives are `includeSubDomains` and `preload`";
         let invalid = || InvalidField { text: text.to_owned(), reason: SYNTAX_HINT };
         // Directives may be empty, come in any order, and have any case.
         let lowercase = text.to_ascii_lowercase();

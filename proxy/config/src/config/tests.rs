@@ -287,10 +287,7 @@ fn rules_between_keys_are_checked() {
             site("\"a.b\"").replace("\"http://b\"", "21080"),
             "expected a server, as in \"http://127.0.0.1:3000\"",
         ),
-        (
-            site("\"a.b\"") + "hsts = 31536000",
-            "write it as \"max-age=31536000; includeSubDomains\"",
-        ),
+        (site("\"a.b\"") + "hsts = 31536000", "write it as \"max-age=31536000\""),
         (site("\"a.b\"") + "min-tls = 1.3", "write it in quotes: \"1.3\""),
         (site("\"a.b\"") + "key = \"www.key\"", "private keys are in the engines"),
         (site("\"a.b\"") + "server_name = \"a\"", "did you mean `host`?"),

@@ -89,6 +89,12 @@ const SUN_PATH_LEN: usize = 108;
 
 const SYNTAX_HINT: &str = "write it as http://127.0.0.1:3000 or unix:/run/app.sock";
 
+/// The schemes of application servers that don't speak HTTP.
+const OTHER_PROTOCOLS: [&str; 5] = ["ajp://", "fastcgi://", "fcgi://", "scgi://", "uwsgi://"];
+
+const OTHER_PROTOCOL_HINT: &str = "the proxy forwards only HTTP, so put a web server in between, \
+                                   as in \"PHP through a web server\" in docs/examples.md";
+
 impl InvalidUpstream {
     pub(super) fn new(text: &str, reason: &'static str) -> Self {
         Self { text: text.to_owned(), reason }
@@ -173,6 +179,9 @@ impl FromStr for UpstreamUrl {
                 protocol: UpstreamProtocol::Http1,
                 address: Self::unix(path).map_err(invalid)?,
             });
+        }
+        if OTHER_PROTOCOLS.iter().any(|scheme| text.starts_with(scheme)) {
+            return Err(invalid(OTHER_PROTOCOL_HINT));
         }
         if text.contains("://unix:/") {
             return Err(invalid("write a socket without http://, as in unix:/run/app.sock"));

@@ -59,7 +59,8 @@ pub(crate) fn advice(chain: &Chain, file: &Path, now: OffsetDateTime) -> Vec<Str
                     store";
         match missing_intermediates(leaf) {
             Some(_) if defects.gap.is_some() || is_issued_by_own_root(leaf, file) => {}
-            missing => all.push(missing.unwrap_or_else(|| text.to_owned())),
+            Some(cause) => all.push(format!("{cause}: append the issuer's certificate")),
+            None => all.push(text.to_owned()),
         }
     } else if others.iter().any(|(_, it)| is_issued_by(it, it)) {
         let text = "the file contains a root certificate, which can be removed: clients use only \
