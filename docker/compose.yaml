@@ -3,7 +3,7 @@
 #   docker compose up
 #
 # The first run builds the images, or pulls them from HSM_REGISTRY, and creates the cluster. See
-# docs/deploy.md for the variables below, for rootless Docker, and for creating the cluster by hand.
+# docs/docker.md for the variables below, for rootless Docker, and for creating the cluster by hand.
 
 # All clones on a machine share this project and its keys, unless they set COMPOSE_PROJECT_NAME.
 name: hsm-proxy

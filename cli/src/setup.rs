@@ -30,6 +30,7 @@ mod files;
 mod handshake;
 mod interview;
 mod link;
+mod loopback;
 mod nginx;
 mod ports;
 mod program;
@@ -192,7 +193,10 @@ impl Setup {
             Some(server) => {
                 server.ensure(&answers.hosts[0], proxy.user(), &engine_account, &report)
             }
-            None => Ok(report.finish(&url)),
+            None => {
+                loopback::warn(&answers.to, &report);
+                Ok(report.finish(&url))
+            }
         }
     }
 

@@ -1,7 +1,7 @@
 AWSTemplateFormatVersion: "2010-09-09"
 Description: >-
   hsm-proxy in three zones: a network, a load balancer, and three machines, each with a proxy, two
-  engines and an etcd member. See docs/deploy.md.
+  engines and an etcd member. See docs/aws.md.
 
 Parameters:
   Bucket:

@@ -1,4 +1,4 @@
-# All values with their defaults. See docs/deploy.md.
+# All values with their defaults. See docs/kubernetes.md.
 
 image:
   # The registry with the images of a release or of `cargo xtask images`, such as

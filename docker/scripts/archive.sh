@@ -6,7 +6,7 @@ cd /
 
 set -- var/lib/hsm-engine/backups/*.age
 if [ ! -e "$1" ]; then
-    echo "/var/lib/hsm-engine/backups has no backup. Configure backups: see docs/deploy.md." >&2
+    echo "/var/lib/hsm-engine/backups has no backup. Configure backups: see docs/docker.md." >&2
     exit 66
 fi
 set -- var/lib/hsm-engine/backups etc/hsm/site var/lib/hsm-proxy

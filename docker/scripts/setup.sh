@@ -30,7 +30,7 @@ create_cluster() {
         fi
         if [ ! -e $unfinished ] && { [ -e proxy.toml ] || [ -L proxy.toml ]; }; then
             echo "The engines have no keys, but the volume 'site' belongs to an existing cluster."
-            echo "Restore a backup (docs/deploy.md). No new cluster was created."
+            echo "Restore a backup (docs/docker.md). No new cluster was created."
             exit 66
         fi
         umask 077

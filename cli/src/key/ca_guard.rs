@@ -42,7 +42,7 @@ impl CaGuard {
                 problem: "this is the key of a CA whose certificates may still be in use, and it \
                           could never sign a revocation list again",
                 advice: Some(
-                    "see \"Replace a CA's key\" in docs/certificates.md. To proceed, add \
+                    "see \"Replace a CA's key\" in docs/private-ca.md. To proceed, add \
                      --abandon-certificates: its clients are refused once its last list expires",
                 ),
             });

@@ -9,7 +9,7 @@ use crate::cert::{Entry, RecordKind};
 use crate::output::printable;
 
 /// The section of the manual with the steps of [`Replacement`].
-pub(super) const MANUAL: &str = "\"Recover a CA after a break-in\" in docs/certificates.md";
+pub(super) const MANUAL: &str = "\"Recover a CA after a break-in\" in docs/private-ca.md";
 
 /// The content of one of a CA's records.
 pub(super) struct RecordSummary {

@@ -1,4 +1,4 @@
-//! "Automatic renewal" in `docs/pkcs11.md`: gives another web server the proxy's ACME certificate,
+//! `docs/keep-web-server.md`: gives another web server the proxy's ACME certificate,
 //! and access to its key. The server's own configuration is left to the operator.
 
 use std::path::{Path, PathBuf};
@@ -62,7 +62,7 @@ impl WebServer {
         };
         let missing = |what: &str| {
             let problem = format!("`web-server` needs {what}, which was not found");
-            CliError::setup(CliError::READ, problem, "see \"Automatic renewal\" in docs/pkcs11.md")
+            CliError::setup(CliError::READ, problem, "see docs/keep-web-server.md")
         };
         if !has_systemd() || query("systemctl", &["cat", unit]).is_none() {
             return Err(missing(&format!("the systemd unit {unit}")));
@@ -156,7 +156,7 @@ impl WebServer {
         }
         let text = format!(
             "installed /etc/hsm/certificates/{host}.pem: give it to {unit} as certificate and as \
-             key, and restart {unit}; see \"Automatic renewal\" in docs/pkcs11.md"
+             key, and restart {unit}; see docs/keep-web-server.md"
         );
         Ok(report.finish_with(text, None))
     }

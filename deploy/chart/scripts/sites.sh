@@ -101,7 +101,7 @@ issue() {
     done
     ensure_authority
     if lacks ca user name "$owner"; then
-        wait_for "an admin to create the user $owner: see docs/deploy.md"
+        wait_for "an admin to create the user $owner: see docs/kubernetes.md"
     fi
     find_objects "$owner" "$object"
     for id in $ids; do

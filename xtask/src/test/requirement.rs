@@ -275,7 +275,9 @@ static MANUAL: &[Requirement] = &[
     programs("mmdebstrap", &["mmdebstrap"], &["mmdebstrap"]),
     Requirement { name: "oha", kind: Kind::Crate("1.15.0") },
     programs("opencryptoki", &["opencryptoki"], &["pkcsslotd"]),
+    programs("php-fpm", &["php-fpm"], &["/usr/lib/php/php-fpm-socket-helper"]),
     Requirement { name: "traefik", kind: Kind::Conda(&[("traefik", "3.7.1")]) },
+    programs("varnish", &["varnish"], &["varnishd", "varnishncsa"]),
     Requirement { name: "vault", kind: Kind::Conda(&[("vault", "2.0.1")]) },
     // Its ACME problems have `"subproblems": null`.
     Requirement { name: "vault-1.19", kind: Kind::Conda(&[("vault", "1.19.0")]) },

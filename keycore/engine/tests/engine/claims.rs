@@ -18,9 +18,7 @@ fn read(path: &str) -> String {
 /// Returns the paths of the Markdown files in the repository.
 fn pages() -> Vec<String> {
     let mut pages = Vec::new();
-    for directory in
-        ["", "docs/", "docs/internals/", "docs/releases/", "fuzz/", "loadtest/", "frontends/cng/"]
-    {
+    for directory in ["", "docs/", "docs/internals/", "fuzz/", "loadtest/", "frontends/cng/"] {
         for entry in fs::read_dir(root().join(directory)).unwrap() {
             let name = entry.unwrap().file_name().into_string().unwrap();
             if name.ends_with(".md") {

@@ -20,7 +20,7 @@ fn three_machines_serve_the_site_and_the_first_can_be_replaced() {
     let network = Network::create();
     let operator = Workstation::boot(&network, folder.path(), &[]);
     let deploy = |parameters: &str| {
-        operator.follow_doc_section("### Create the stack");
+        operator.follow_doc_section("## Create the stack");
         operator.sh(&format!("aws cloudformation deploy Upstream=http://10.77.0.1 {parameters}"));
     };
     deploy("");
@@ -38,7 +38,7 @@ fn three_machines_serve_the_site_and_the_first_can_be_replaced() {
 
     let mut machines = [1, 2, 3].map(launch);
     machines.iter().for_each(Instance::await_signal);
-    machines[0].run(&commands("### On a machine")).success();
+    machines[0].run(&commands("## On a machine")).success();
     for file in ["ca.pem", "www.csr"] {
         fs::write(operator.path(file), machines[0].run(&format!("cat {file}")).success()).unwrap();
     }

@@ -1,4 +1,4 @@
-//! The Helm chart, installed as docs/deploy.md says.
+//! The Helm chart, installed as docs/kubernetes.md says.
 
 use hsm_e2e::binary;
 
@@ -38,7 +38,7 @@ fn trust_private_ca(operator: &Workstation) {
 
 /// The last command is retried, because a Service learns of a ready pod after Helm does.
 fn install_as_documented(operator: &Workstation) {
-    let commands = commands("### Install the chart");
+    let commands = commands("## Install the chart");
     let (install, visit) = commands.trim_end().rsplit_once('\n').unwrap();
     operator.sh(install);
     operator.until(&format!("{visit} | grep -x 'a page'"));
@@ -171,7 +171,7 @@ fn with_etcd_a_site_outlives_lost_volumes() {
             assert_eq!(output.code == Some(0), is_open, "{component}:{port}");
         }
         operator.assert_no_downtime("the first engine's volume lost", || {
-            operator.follow_doc_section("### An engine's volume is lost");
+            operator.follow_doc_section("## An engine's volume is lost");
             await_log(operator, 0, "this is machine 3; it has all");
             await_log(operator, 0, "part of the cluster");
             operator.until(&format!(
@@ -179,10 +179,10 @@ fn with_etcd_a_site_outlives_lost_volumes() {
             ));
         });
         operator.assert_no_downtime("etcd's volumes lost", || {
-            operator.follow_doc_section("### A volume of etcd is lost");
+            operator.follow_doc_section("## A volume of etcd is lost");
             operator.until(&format!("kubectl exec hsm-engine-2 -- {WEB} key info www"));
         });
-        operator.follow_doc_section("### A certificate of your CA");
+        operator.follow_doc_section("## A certificate of your CA");
         operator.sh(&format!("certify; {UPGRADE} --set-file sites.www.chain=www.pem"));
         await_site(operator);
     });
@@ -193,7 +193,7 @@ fn with_etcd_a_site_outlives_lost_volumes() {
             needs privileged, containerd, kubernetes, etcd, iproute2, nftables, python3"]
 fn with_custodians_each_pod_waits_for_their_shares() {
     with_cluster(|operator| {
-        operator.follow_doc_section("### Secrets of your own");
+        operator.follow_doc_section("## Secrets of your own");
         operator.sh("kubectl delete secret hsm-unseal");
         let values = "engine.unseal=custodians,engine.replicas=2,secrets.create=false";
         operator.sh(&format!("{INSTALL} --set {values}"));
@@ -243,7 +243,7 @@ fn one_volume_comes_back_from_a_backup_and_moves_to_etcd() {
              {INSTALL} --set engine.store=volume,engine.restore=true"
         ));
         await_log(operator, 0, "hsm backup restore");
-        operator.follow_doc_section("### Restore a backup");
+        operator.follow_doc_section("## Restore a backup");
         await_site(operator);
         operator.sh(&format!("{UPGRADE} --set engine.store=etcd,engine.replicas=1"));
         await_log(operator, 0, "records; this is machine 0");
@@ -289,7 +289,7 @@ fn the_kms_answers_behind_its_proxy() {
         shorten_pause(operator);
         operator.sh(&format!("{INSTALL} --set engine.store=volume"));
         trust_private_ca(operator);
-        let access_key = operator.follow_doc_section("### hsm-kms");
+        let access_key = operator.follow_doc_section("## hsm-kms");
         std::fs::write(operator.path("access-key"), access_key).unwrap();
         operator.sh("address=$(kubectl get service hsm-kms -o jsonpath='{.spec.clusterIP}')
              echo $address hsm-kms.default.svc >>hosts");

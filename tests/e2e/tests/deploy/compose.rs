@@ -10,7 +10,8 @@ use serde_json::Value;
 
 use crate::docker::{Docker, PAGE, get};
 
-const MANUAL: &str = include_str!("../../../../docs/deploy.md");
+const MANUAL: &str = include_str!("../../../../docs/docker.md");
+const OLDER_RELEASES: &str = include_str!("../../../../docs/older-releases.md");
 const RELEASED: &str = include_str!("../released/compose-0.2.0.yaml");
 
 const DOCKERFILE: &str = include_str!("../../../../docker/Dockerfile");
@@ -31,8 +32,8 @@ fn the_dockerfile_has_trust_anchors_and_the_directories_of_the_other_images() {
         runtime.lines().any(|line| line.starts_with("RUN") && line.contains("ca-certificates"))
     );
     // Debian's image already has /tmp.
-    for line in
-        DIRECTORIES.lines().filter(|line| !line.starts_with('#') && !line.starts_with("tmp "))
+    // Debian's image has the temporary directories already.
+    for line in DIRECTORIES.lines().filter(|line| !line.starts_with('#') && !line.contains("tmp "))
     {
         let fields: Vec<_> = line.split_whitespace().collect();
         let [path, mode, uid, gid] = fields[..] else { panic!("{line}") };
@@ -204,7 +205,7 @@ fn a_backup_moves_the_former_project_to_new_volumes() {
     docker.append("docker/.env", "COMPOSE_PROJECT_NAME=docker\n");
     docker.run(&format!("{UP}; docker compose cp proxy:/etc/hsm/site/ca.pem ."));
     let certificate = docker.await_page("localhost");
-    follow_section(&docker, "### Back up the volumes");
+    follow_section(&docker, "## Back up the volumes");
     assert!(!docker.run("tar -tf ~/hsm-backup.tar").contains("unseal"));
     docker.down();
 
@@ -215,7 +216,7 @@ fn a_backup_moves_the_former_project_to_new_volumes() {
     docker.run("docker compose down --volumes; test -s ~/data/volumes/docker_state/_data/store.db");
 
     docker.run("docker volume rm --force docker_sockets");
-    follow_section(&docker, "### Restore the volumes");
+    follow_section(&docker, "## Restore the volumes");
     assert_eq!(docker.await_page("localhost"), certificate);
     // A renewal needs the passwords and the CA's key.
     docker.run("HSM_SERIAL=2 docker compose run --rm --no-deps setup");
@@ -275,7 +276,7 @@ fn variables_select_the_site_and_its_certificate() {
     let route = "[[route]]\nsite = 'shop.example.org'\npath = '/new'\n\
                  to = 'respond:200'\nbody = 'edited'\n";
     docker.append("docker/proxy.toml", route);
-    follow_section(&docker, "### Change the settings");
+    follow_section(&docker, "## Change the settings");
     assert_eq!(docker.run(&get("shop.example.org").replace("/group", "/new")), "edited");
 
     // Nothing may try to contact the default CA, and the check of a first configuration doesn't.
@@ -321,7 +322,7 @@ fn volumes_of_the_released_file_keep_working() {
 
     fs::write(&file, current).unwrap();
     assert_ne!(docker.try_run(UP).code, Some(0));
-    follow_section(&docker, "### The former project name");
+    follow_section(&docker, "### The former Compose project name");
     assert_eq!(docker.await_page("www.example.org"), certificate);
 
     // A secret that is missing is not replaced.
@@ -365,7 +366,7 @@ fn an_installation_of_the_former_project_upgrades_with_its_keys() {
     check_out(&docker.sandbox.directory().join("current"));
     assert_ne!(docker.try_run(UP).code, Some(0));
     assert_eq!(docker.await_page("localhost"), certificate);
-    follow_section(&docker, "### The former project name");
+    follow_section(&docker, "### The former Compose project name");
     assert!(version().contains(env!("CARGO_PKG_VERSION")));
     assert_eq!(docker.await_page("localhost"), certificate);
     // A renewal needs the passwords and the CA's key.
@@ -378,7 +379,7 @@ fn an_installation_of_the_former_project_upgrades_with_its_keys() {
             needs privileged, iproute2, containerd, dockerd, docker-compose"]
 fn the_manual_steps_set_up_a_site() {
     let docker = Docker::with_images();
-    let steps = page::steps(&[MANUAL], "### A cluster by hand");
+    let steps = page::steps(&[MANUAL], "## A cluster by hand");
     let commands = steps.iter().map(|step| match step {
         Step::Command(command) => command.as_str(),
         Step::File { path, .. } => panic!("unexpected file {path}"),
@@ -388,7 +389,7 @@ fn the_manual_steps_set_up_a_site() {
     let route = "[[route]]\nsite = 'www.example.org'\npath = '/group'\n\
                  to = 'respond:200'\nbody = 'new'\n";
     docker.append("docker/proxy.toml", route);
-    follow_section(&docker, "### Change the settings");
+    follow_section(&docker, "## Change the settings");
     assert_eq!(docker.run(&get("www.example.org")), "new");
 
     docker.append("docker/proxy.toml", "compres = ['gzip']\n");
@@ -410,7 +411,7 @@ fn rejection(docker: &Docker) -> String {
 /// Follows a section of the manual, and fills in its placeholders from the last command's output.
 fn follow_section(docker: &Docker, heading: &str) {
     let mut output = String::new();
-    for step in page::steps(&[MANUAL], heading) {
+    for step in page::steps(&[MANUAL, OLDER_RELEASES], heading) {
         let Step::Command(command) = step else { panic!("unexpected {step:?}") };
         let backups = output.split(['\n', '/']).filter(|name| name.contains(".age"));
         let command = command.replace("hsm-….age", backups.max().unwrap_or_default());

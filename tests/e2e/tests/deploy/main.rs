@@ -8,6 +8,7 @@
 mod acme;
 mod audit_shipping;
 mod aws;
+mod behind_the_proxy;
 mod chart;
 mod compose;
 mod controller;

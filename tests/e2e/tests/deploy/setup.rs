@@ -115,7 +115,9 @@ fn the_documented_setup_works_and_reruns_keep_the_operators_edits() {
         transcript.ends_with("a page\n") && !transcript.contains("intermediate"),
         "{transcript}"
     );
+    assert!(transcript.contains("now sees every visitor as localhost"), "{transcript}");
     assert_eq!(redirect(&machine), "https://www.example.org/a");
+    assert_fails(&machine.run("cd /; runuser -u nobody hsm-proxy check"), 1, "run this with sudo");
     let check = machine.run("env -u RUST_LOG hsm-proxy check");
     assert!(!check.stderr.contains("INFO"), "{check:?}");
     assert!(check.success().contains("key proven"));

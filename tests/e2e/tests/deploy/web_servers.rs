@@ -1,4 +1,4 @@
-//! Follows "Automatic renewal" in docs/pkcs11.md, with Debian's units of the web servers.
+//! Follows "Automatic renewal" in docs/keep-web-server.md, with Debian's units of the web servers.
 
 use std::time::Duration;
 
@@ -8,7 +8,10 @@ use crate::acme::{LogOnFailure, await_success, start_ca, visit};
 use crate::recovery::{RESTORE_COMMAND, save};
 use crate::setup::{ENGINE, PROXY, assert_fails, machine, read, write};
 
-const PAGES: [&str; 1] = [include_str!("../../../../docs/pkcs11.md")];
+const PAGES: [&str; 2] = [
+    include_str!("../../../../docs/keep-web-server.md"),
+    include_str!("../../../../docs/pkcs11.md"),
+];
 const COMMON: &str = "## Automatic renewal";
 const NGINX: (&str, &str) = ("nginx", "### Renewal for nginx");
 const APACHE: (&str, &str) = ("apache2", "### Renewal for Apache");

@@ -12,6 +12,9 @@ use hsm_hosts::{Host, Network};
 
 pub(crate) const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/deploy");
 
+const DEPLOYMENT_PAGES: [&str; 2] =
+    [include_str!("../../../../docs/kubernetes.md"), include_str!("../../../../docs/aws.md")];
+
 pub(crate) struct Workstation {
     host: Host,
     search_path: String,
@@ -66,10 +69,10 @@ impl Workstation {
         self.start(name, Path::new("env"), &self.shell(lines));
     }
 
-    /// Runs the commands below a heading of docs/deploy.md.
+    /// Runs the commands below a heading of the [`DEPLOYMENT_PAGES`].
     #[track_caller]
     pub(crate) fn follow_doc_section(&self, heading: &str) -> String {
-        println!("docs/deploy.md: {heading}");
+        println!("following {heading}");
         self.sh(&commands(heading))
     }
 
@@ -124,15 +127,19 @@ impl Deref for Workstation {
     }
 }
 
-/// The commands below a heading of docs/deploy.md.
+/// The commands below a heading of the [`DEPLOYMENT_PAGES`].
 pub(crate) fn commands(heading: &str) -> String {
-    page_commands("deploy.md", heading)
+    script(&DEPLOYMENT_PAGES, heading)
 }
 
 /// The commands below a heading of a page in docs.
 pub(crate) fn page_commands(name: &str, heading: &str) -> String {
     let page = fs::read_to_string(format!("{TESTS}/../../../../docs/{name}")).unwrap();
-    let lines = page::steps(&[&page], heading).into_iter().filter_map(|step| match step {
+    script(&[&page], heading)
+}
+
+fn script(pages: &[&str], heading: &str) -> String {
+    let lines = page::steps(pages, heading).into_iter().filter_map(|step| match step {
         Step::Command(line) => Some(line + "\n"),
         Step::File { .. } => None,
     });

@@ -15,7 +15,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-const PAGE: &str = include_str!("../../../../docs/certificates.md");
+const PAGE: &str = include_str!("../../../../docs/private-ca.md");
 
 /// The hosts of the sites. The first has the root as its `client-ca`.
 const HOSTS: [&str; 2] = ["a.example", "b.example"];

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::approvers;
 
-const PAGE: &str = include_str!("../../../../docs/certificates.md");
+const PAGE: &str = include_str!("../../../../docs/private-ca.md");
 const CA: &str = "--issuer ca.pem --issuer-key issuing";
 const URI: &str = "spiffe://example.org/ann";
 const URL: &str = "http://pki.example.org/ca.crl";

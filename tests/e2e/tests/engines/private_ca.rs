@@ -12,7 +12,7 @@ use crate::approvers;
 mod guard;
 mod lists;
 
-const PAGE: &str = include_str!("../../../../docs/certificates.md");
+const PAGE: &str = include_str!("../../../../docs/private-ca.md");
 
 fn cluster() -> Installation {
     tool::require("openssl");

@@ -19,7 +19,10 @@ mod tomcat;
 mod web_servers;
 mod without_settings;
 
-const DOC_PAGES: [&str; 1] = [include_str!("../../../../docs/pkcs11.md")];
+const DOC_PAGES: [&str; 2] = [
+    include_str!("../../../../docs/pkcs11.md"),
+    include_str!("../../../../docs/keep-web-server.md"),
+];
 
 /// Creates a CA on the machine: `ca.pem` and `ca.key`.
 fn create_ca(machine: &hsm_e2e::Machine) {

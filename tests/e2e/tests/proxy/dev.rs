@@ -177,6 +177,21 @@ fn a_production_file_is_served_locally_and_reloaded() {
 }
 
 #[test]
+fn the_first_failed_handshake_of_each_kind_is_explained() {
+    let project = tempfile::tempdir().unwrap();
+    let dev = Dev::start(project.path(), "--listen 127.0.0.1:0");
+    let address = dev.printed("ready on ");
+    // Like hey, this client puts the port into SNI.
+    for _ in 0..3 {
+        let mut client = Command::new(tool::require("openssl"));
+        run(client.args(["s_client", "-servername", "localhost:8443", "-connect", &address]));
+    }
+    dev.curl("http://localhost/");
+    wait::eventually("the second kind", || dev.output().contains("plain HTTP to a TLS port"));
+    assert_eq!(dev.output().matches("add `-host NAME`").count(), 1, "{}", dev.output());
+}
+
+#[test]
 fn only_production_needs_a_certificate_and_the_terms() {
     let project = tempfile::tempdir().unwrap();
     let project = project.path();
@@ -304,7 +319,7 @@ fn each_example_starts_or_names_its_missing_file() {
     for (name, example) in toml_by_heading("examples.md") {
         fs::write(project.path().join("proxy.toml"), &example).unwrap();
         let dev = Dev::try_start(project.path(), WITH_CONFIG);
-        let missing = ["/srv/app", "/etc/hsm-proxy/admin.htpasswd"]
+        let missing = ["/srv/app", "/srv/errors", "/etc/hsm-proxy/admin.htpasswd"]
             .into_iter()
             .find(|file| example.contains(file) && !Path::new(file).exists());
         println!("{name}: ready: {}, missing: {missing:?}", dev.is_ready());

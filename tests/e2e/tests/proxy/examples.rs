@@ -105,6 +105,10 @@ impl Environment {
         let mut client = Client::new(self.tls, &self.root);
         let failures = application.check(&mut client, &servers, &directory.join("access.log"));
         assert!(failures.is_empty(), "{}", failures.join("\n"));
+        if example.contains("access-log = \"off\"") {
+            let log = fs::read_to_string(directory.join("access.log")).unwrap();
+            assert!(!log.contains("/healthz"), "{log}");
+        }
         if config["acme"].get("dns-program").is_some() {
             wait::eventually("the hook has deleted its records", || self.cloudflare.is_empty());
         }

@@ -11,8 +11,12 @@ fn each_listed_program_has_a_tested_recipe() {
         files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect();
     // The recipe for renewals needs systemd.
     let tests = tests + include_str!("../../deploy/web_servers.rs");
+    for heading in DOC_PAGES[1].lines().filter(|line| line.starts_with("##")) {
+        assert!(tests.contains(&format!("\"{heading}\"")), "no test follows {heading}");
+    }
     let mut sections = DOC_PAGES[0].split("\n## ");
-    let links: Vec<_> = sections.next().unwrap().split('[').skip(1).collect();
+    let links: Vec<_> =
+        sections.next().unwrap().split('[').filter(|it| it.contains("](#")).collect();
     assert!(!links.is_empty(), "the introduction lists no programs");
     let sections: Vec<_> = sections.map(|section| section.split_once('\n').unwrap()).collect();
     for link in links {

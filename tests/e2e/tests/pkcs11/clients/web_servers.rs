@@ -119,7 +119,7 @@ fn web_servers_lose_no_handshake() {
     let machine = Machine::with_pkcs11_library();
     machine.follow_doc_section(&DOC_PAGES, "## OpenSSL", &[]);
     machine.follow_doc_section(&DOC_PAGES, "### OpenSSL's engine", &[]);
-    machine.follow_doc_section(&DOC_PAGES, "## Web servers", &[]);
+    machine.follow_doc_section(&DOC_PAGES, "## With a CSR", &[]);
     create_ca(&machine);
     sign_csr(&machine, "www.csr", "/etc/ssl/www.pem");
     generate_signing_key(&machine);

@@ -16,6 +16,9 @@ use crate::testbed::{self, read_page, source_path};
 /// The name of a table that no program knows, and that sorts after those that they know.
 const END: &str = "zz-end-of-example";
 
+/// Part of the warning that every PostgreSQL stream gets, because the proxy can't read that file.
+const REMINDER: &str = "trust or peer in pg_hba.conf";
+
 /// A valid replacement for the abbreviated backup recipient.
 const RECIPIENT: &str = "age1zvkyg2lqzraa2lnjvqej32nkuu0ues2s82hzrye869xeexvn73equnujwj";
 
@@ -28,6 +31,29 @@ fn the_proxy_and_the_engine_accept_the_examples() {
 #[ignore = "slow"]
 fn the_other_programs_accept_the_examples() {
     assert_accepted(&[Reader::StoreLink, Reader::DeviceLink, Reader::Kms, Reader::Pkcs11]);
+}
+
+/// The other blocks are excerpts, for a file that already has its listeners.
+#[test]
+fn complete_configurations_listen_on_port_443_and_get_no_warning() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("example.toml");
+    let mut count = 0;
+    for Example { page, text } in Example::all() {
+        if !["../README.md", "examples.md"].contains(&&*page) {
+            continue;
+        }
+        let config: Table = text.parse().unwrap();
+        let listen = config.get("proxy").and_then(|proxy| proxy.get("listen"));
+        assert_eq!(listen, Some(&vec!["0.0.0.0:443", "[::]:443"].into()), "{page}:\n{text}");
+        let mut check = Command::new(binary("hsm-proxy"));
+        check.args(["check", "--config"]).arg(&file);
+        if let Err(output) = syntax_only(check, &file, &text) {
+            panic!("{page}:\n{text}\n{output:?}");
+        }
+        count += 1;
+    }
+    assert!(count > 10, "{count} configurations");
 }
 
 fn assert_accepted(readers: &[Reader]) {
@@ -56,7 +82,8 @@ impl Example {
     fn all() -> Vec<Self> {
         let entries = fs::read_dir(source_path("../../../../docs")).unwrap();
         let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-        let pages = names.filter(|name| name.ends_with(".md")).chain(["../README.md".to_owned()]);
+        let others = ["../README.md", "internals/control.md"].map(str::to_owned);
+        let pages = names.filter(|name| name.ends_with(".md")).chain(others);
         let mut examples = Vec::new();
         for page in pages {
             let text = read_page(&page);
@@ -71,7 +98,7 @@ impl Example {
     fn reader(&self) -> Option<Reader> {
         let directory = self.text.strip_prefix("# /etc/").and_then(|path| path.split_once('/'));
         Some(match (directory.map(|(directory, _)| directory), self.page.as_str()) {
-            (Some("hsm-engine"), _) | (None, "audit-log.md" | "deploy.md") => Reader::Engine,
+            (Some("hsm-engine"), _) | (None, "audit-log.md" | "docker.md") => Reader::Engine,
             (Some("hsm-store-link"), _) => Reader::StoreLink,
             (Some("hsm-device-link"), _) => Reader::DeviceLink,
             (Some("hsm-kms"), _) | (None, "kms-transit.md") => Reader::Kms,
@@ -120,10 +147,13 @@ impl Reader {
     }
 }
 
+/// Fails if the check does, and also if it warns.
 fn syntax_only(mut check: Command, file: &Path, text: &str) -> Result<(), CommandOutput> {
     write_private(file, text);
     let output = run(check.arg("--syntax-only"));
-    if output.code == Some(0) { Ok(()) } else { Err(output) }
+    let is_warning = |line: &str| line.starts_with("warning") && !line.contains(REMINDER);
+    let has_warning = output.stdout.lines().any(is_warning);
+    if output.code == Some(0) && !has_warning { Ok(()) } else { Err(output) }
 }
 
 /// Parses `text` with a program whose `check` would then use the paths and addresses in it. An
@@ -144,6 +174,9 @@ fn complete(text: &str, directory: &Path) -> String {
     let Ok(mut config) = text.parse::<Table>() else { return text };
     if !config.contains_key("acme") {
         testbed::set(&mut config, "acme", "terms-agreed", true);
+    }
+    if config.get("proxy").and_then(|proxy| proxy.get("listen")).is_none() {
+        testbed::set(&mut config, "proxy", "listen", vec!["0.0.0.0:443"]);
     }
     config.to_string()
 }

@@ -1,0 +1,36 @@
+//! Tells the operator that an upstream on loopback sees every visitor as localhost.
+
+use super::report::Report;
+
+/// Prints a note if `to` is a server on loopback. Setup can't tell whether that server trusts
+/// localhost, so this is not among the warnings of `--output json`.
+pub(super) fn warn(to: &str, report: &Report) {
+    if is_loopback(to) {
+        report.note(format_args!(
+            "{to} now sees every visitor as localhost, so pages that it reserves for localhost, \
+             like Apache's /server-status, are public until it uses X-Forwarded-For: see \
+             docs/web-servers.md"
+        ));
+    }
+}
+
+fn is_loopback(to: &str) -> bool {
+    let Some((scheme, address)) = to.split_once("://") else { return false };
+    let is_redirect = scheme.contains(':');
+    !is_redirect && ["127.", "[::1]", "localhost"].iter().any(|host| address.starts_with(host))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_server_on_loopback_gets_the_note() {
+        for to in ["http://127.0.0.1:8080", "https://[::1]", "h2c://localhost:50051"] {
+            assert!(is_loopback(to), "{to}");
+        }
+        for to in ["http://10.0.0.1", "files:/srv/www", "redirect:https://localhost", "pool", ""] {
+            assert!(!is_loopback(to), "{to}");
+        }
+    }
+}
