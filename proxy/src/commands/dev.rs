@@ -33,8 +33,8 @@ pub(super) use state::is_running;
 /// The default of `--state-dir`.
 pub(super) const DEFAULT_STATE_DIR: &str = ".hsm-dev";
 
-/// The default log filter: warnings, and also reloads, the return of an engine, and the first failed
-/// handshake of each category.
+/// The default log filter: warnings, and also reloads, the return of an engine, and the first
+/// failed handshake of each category.
 pub(super) const LOG_FILTER: &str = "warn,keycore_client::pool::engine=info,\
                                      hsm_proxy::tls::handshake::failure_log::first=info,\
                                      hsm_proxy::process::reload=info,hsm_proxy::commands::dev=info";

@@ -21,7 +21,8 @@ const PREPARE: &str = "ip address add 10.0.0.7/32 dev lo && mount -t tmpfs tmpfs
         /var/lib/varnish /var/lib/apache2/module/enabled_by_admin \
         /var/lib/apache2/conf/enabled_by_admin \
     && install -d -o tomcat /var/log/tomcat10 /var/cache/tomcat10 /var/lib/tomcat10/webapps \
-    && ln -s /etc/tomcat10 /var/lib/tomcat10/conf && ln -s /var/log/tomcat10 /var/lib/tomcat10/logs \
+    && ln -s /etc/tomcat10 /var/lib/tomcat10/conf \
+    && ln -s /var/log/tomcat10 /var/lib/tomcat10/logs \
     && ln -s /var/cache/tomcat10 /var/lib/tomcat10/work \
     && cd /lib/systemd/system \
     && ln -s $PWD/nginx.service $PWD/apache2.service $PWD/tomcat10.service $PWD/varnish.service \
@@ -108,7 +109,8 @@ fn php(machine: &Machine) {
 fn varnish(machine: &Machine) {
     let vcl = read(machine, "/etc/varnish/default.vcl")
         + "acl local { \"127.0.0.1\"; }\n\
-           sub vcl_recv { if (req.url == \"/local\" && client.ip !~ local) { return (synth(403)); } }";
+           sub vcl_recv { \
+           if (req.url == \"/local\" && client.ip !~ local) { return (synth(403)); } }";
     write(machine, "/etc/varnish/default.vcl", &vcl);
     machine.follow_doc_section(&[PAGE], "## Varnish", &[]);
     let toml = PAGE.split("```").find_map(|block| block.strip_prefix("toml\n")).unwrap();
