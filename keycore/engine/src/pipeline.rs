@@ -116,13 +116,9 @@ fn serve_untimed(
     // Audit: if the record can't be written, the request is refused.
     let outcome = result.as_ref().map(|(reply, _)| reply);
     let audited = record::audit(engine, request, caller, now, &mut executor, &audit, outcome);
-    let audited = match &result {
-        // The new shares exist only in this reply, and the old ones no longer unseal the cluster.
-        // So the reply is sent even if this record can't be written. The log already records that
-        // the change began, and the engine refuses further work until the log is writable again.
-        Ok((Reply::NewUnseal(_), _)) => Ok(()),
-        _ => audited,
-    };
+    // That refusal means "not executed", so it never replaces the outcome of a change. The record
+    // waits in memory, and the engine refuses further work until the log is writable again.
+    let audited = if audit.may_have_changed(request, outcome) { Ok(()) } else { audited };
     let (result, session) = match audited.and(result) {
         Ok((reply, change)) => (Ok(reply), change),
         Err(denial) => (

@@ -64,6 +64,19 @@ impl AuditData {
         Ok(Some(principal))
     }
 
+    /// Returns whether the request may have made a change that a refusal would not undo.
+    pub(super) fn may_have_changed(
+        &self,
+        request: &Request<'_>,
+        result: Result<&Reply, &Denial>,
+    ) -> bool {
+        match request {
+            // These changes have no `Begun` record.
+            Request::Logout(_) | Request::UnsealCluster(_) => result.is_ok(),
+            _ => self.intent_recorded,
+        }
+    }
+
     /// Builds the reply to an operation, and records the key that it refers to.
     pub(super) fn reply<O: Operation, R: Into<O::Reply>>(
         &mut self,
@@ -262,7 +275,7 @@ pub(super) fn audit(
     };
     let details = in_context(request, audit, details);
     let entry = build_entry(request, description.target, caller, now, audit, refusal, &details);
-    if audit.intent_recorded {
+    if audit.may_have_changed(request, result) {
         engine.audit.record_outcome(&entry)
     } else if matches!(executor, Executor::Worker | Executor::Device) && is_management(recorded) {
         engine.audit.append_and_sync(&entry)

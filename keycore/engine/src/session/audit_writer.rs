@@ -129,8 +129,8 @@ impl AuditWriter {
         log.sync().map_err(|error| unwritable(&error))
     }
 
-    /// Appends the outcome of a change that has a write-ahead record, and returns when it is on
-    /// disk. If it can't be written now, it is written when the log works again.
+    /// Appends the outcome of a change, and returns when it is on disk. If it can't be written now,
+    /// it is written when the log works again.
     pub(crate) fn record_outcome(&self, entry: &Entry<'_>) -> Result<(), Denial> {
         self.check_open()?;
         let mut log = locked(&self.log);

@@ -721,7 +721,7 @@ fn a_restore_is_audited_before_the_cluster_exists() {
     client.call(&BackupRestore { identity: identity_text(1), rehearse: false }).unwrap();
     send(&mut client, &file, 10_000).unwrap();
     new.audit.breaks_after.store(1, Ordering::SeqCst);
-    assert_eq!(client.refused(&BackupEnd), RefusalCode::AuditUnavailable);
+    client.call(&BackupEnd).unwrap();
     assert_eq!(state(&new).state, ClusterState::Active);
     new.audit.broken.store(false, Ordering::SeqCst);
     let recorded = new.audit.map(&new.engine, |entry| (entry.operation.to_owned(), entry.outcome));

@@ -203,16 +203,13 @@ fn an_audit_failure_never_locks_out_the_custodians() {
         first.engine.flush_audit().unwrap();
     };
     break_after(1);
-    assert_eq!(
-        root.refused(&PrepareCustodians { needed: 2, of: 3 }),
-        RefusalCode::AuditUnavailable
-    );
+    prepare(&mut root);
     repair();
     world.unsealed_by(1, Some(&SECRET)).unwrap();
 
     let shares = prepare(&mut root);
     break_after(1);
-    assert_eq!(root.refused(&confirmation(&shares)), RefusalCode::AuditUnavailable);
+    root.call(&confirmation(&shares)).unwrap();
     repair();
     root.call(&confirmation(&shares)).unwrap();
     let (_, status) = unsealed_by(&world, 1, &shares[1..]);

@@ -78,7 +78,8 @@ fn the_outcome_of_a_change_is_recorded_once_space_is_freed() {
             syncs => replica.audit.breaks_after.store(syncs, Ordering::SeqCst),
         }
         let request = generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
-        assert_eq!(web.refused(&request), RefusalCode::AuditUnavailable);
+        let reply = web.call(&request).map_err(|refusal| refusal.code);
+        assert_eq!(reply.map_or_else(Outcome::Refused, |_| Outcome::Done), outcome);
         assert_eq!(
             web.refused(&request),
             RefusalCode::AuditUnavailable,
