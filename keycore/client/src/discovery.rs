@@ -51,25 +51,33 @@ pub fn listed_engines(list: &OsStr) -> Result<Vec<EngineAddress>, AddressError> 
     parse_engine_list(list)
 }
 
-/// Replaces each directory with the sockets in it.
+/// Replaces each directory with the sockets in it. A directory without sockets stays in the list,
+/// as an engine that can't be reached, so the result is only empty if `addresses` is.
 ///
 /// # Errors
 ///
-/// [`NoSocket`] if a directory has none. The result is therefore only empty if `addresses` is.
+/// [`NoSocket`] if there is nothing but such directories.
 pub fn expand_directories(addresses: Vec<EngineAddress>) -> Result<Vec<EngineAddress>, NoSocket> {
     let mut engines = Vec::new();
+    let mut errors = Vec::new();
     for address in addresses {
         match address {
             EngineAddress::Unix(path) if path.is_dir() || path == Path::new(SOCKET_DIRECTORY) => {
-                let no_socket = |source| NoSocket { directory: path.clone(), source };
-                let sockets = sockets_in(&path).map_err(|error| no_socket(Some(error)))?;
-                if sockets.is_empty() {
-                    return Err(no_socket(None));
+                match sockets_in(&path) {
+                    Ok(sockets) if !sockets.is_empty() => {
+                        engines.extend(sockets.into_iter().map(EngineAddress::Unix));
+                    }
+                    none => {
+                        errors.push(NoSocket { directory: path.clone(), source: none.err() });
+                        engines.push(EngineAddress::Unix(path));
+                    }
                 }
-                engines.extend(sockets.into_iter().map(EngineAddress::Unix));
             }
             other => engines.push(other),
         }
+    }
+    if !errors.is_empty() && errors.len() == engines.len() {
+        return Err(errors.swap_remove(0));
     }
     Ok(engines)
 }
@@ -98,6 +106,15 @@ mod tests {
             .map(|name| EngineAddress::Unix(directory.path().join(name)));
         let addresses = vec![EngineAddress::Unix(directory.path().to_owned()), first.clone()];
         assert_eq!(expand_directories(addresses).unwrap(), [first.clone(), second, first]);
+    }
+
+    #[test]
+    fn an_empty_directory_is_an_error_only_without_another_engine() {
+        let directory = tempfile::tempdir().unwrap();
+        let empty = EngineAddress::Unix(directory.path().to_owned());
+        let addresses = vec![empty.clone(), "tcp://a:2223".parse().unwrap()];
+        assert_eq!(expand_directories(addresses.clone()).unwrap(), addresses);
+        assert_eq!(expand_directories(vec![empty]).unwrap_err().directory, directory.path());
     }
 
     #[test]
