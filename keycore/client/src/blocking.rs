@@ -11,6 +11,7 @@ use crate::endpoint::Endpoint;
 use crate::error::{EngineFailure, Error};
 use crate::identity::Identity;
 use crate::operation::{OperationInfo, requires_login, should_avoid_engine};
+use crate::outcome::UnknownOutcome;
 use crate::session::{ProtocolError, encode};
 
 mod batch;
@@ -132,7 +133,7 @@ impl Client {
         // An open connection is either not logged in, or logged in as another user.
         let mut retry = RetryState::default();
         if let Some(connection) = &mut self.connection {
-            match connection.login(identity, deadline) {
+            match connection.login(identity, self.engines.reply_deadline(deadline, &retry)) {
                 Ok(()) => return Ok(()),
                 Err(cause) => retry.record_error(&self.engines.endpoints()[self.current], &cause),
             }
@@ -206,25 +207,41 @@ impl Client {
         deadline: Instant,
         mut retry: RetryState,
     ) -> Result<T::Reply, Error> {
+        let reply = self.try_engines(operation, info, deadline, &mut retry);
+        reply.map_err(|error| retry.unknown_outcome.error(error))
+    }
+
+    fn try_engines<T: Operation>(
+        &mut self,
+        operation: &T,
+        info: OperationInfo,
+        deadline: Instant,
+        retry: &mut RetryState,
+    ) -> Result<T::Reply, Error> {
         let silence_limit = self.silence_limit(info, deadline);
         let body = encode(operation);
         let mut may_log_in = true;
         loop {
             if self.connection.is_none() {
-                self.reconnect(deadline, &mut retry)?;
+                self.reconnect(deadline, retry)?;
             }
+            let until = if info.quick && info.repeatable {
+                self.engines.reply_deadline(deadline, retry)
+            } else {
+                deadline
+            };
             if info.reads_store
-                && let Err(error) = self.prefer_contact(deadline, silence_limit)
+                && let Err(error) = self.prefer_contact(until, silence_limit)
             {
                 self.connection = None;
-                self.handle_request_error(error, info, &mut retry, deadline)?;
+                self.handle_request_error(error, info, retry, deadline)?;
             }
             let Some(connection) = &mut self.connection else { continue };
-            let response = match connection.round_trip(&body, info, deadline, silence_limit) {
+            let response = match connection.round_trip(&body, info, until, silence_limit) {
                 Ok(response) => response,
                 Err(error) => {
                     self.connection = None;
-                    self.handle_request_error(error, info, &mut retry, deadline)?;
+                    self.handle_request_error(error, info, retry, deadline)?;
                     continue;
                 }
             };
@@ -242,7 +259,8 @@ impl Client {
                     };
                     may_log_in = false;
                     connection.on_session_ended(identity, &refusal);
-                    if let Err(cause) = connection.login(identity, deadline) {
+                    let until = self.engines.reply_deadline(deadline, retry);
+                    if let Err(cause) = connection.login(identity, until) {
                         self.connection = None;
                         retry.record_error(self.endpoint(), &cause);
                         if let Some(error) = retry.login_error.take() {
@@ -254,9 +272,7 @@ impl Client {
                     if should_avoid_engine(refusal.code) {
                         self.avoid_current_engine();
                     }
-                    if refusal.is_device_unavailable() {
-                        retry.lacked_device.push(self.current);
-                    }
+                    retry.unknown_outcome.on_refusal(info, &refusal);
                     retry.record_refusal(self.endpoint(), refusal);
                     retry.count_attempt(self.engines.endpoints().len(), deadline)?;
                     if self.engines.endpoints().len() > 1 {
@@ -267,7 +283,7 @@ impl Client {
                     self.connection = None;
                     let cause = ConnectionError::Protocol(ProtocolError::Undecodable(operation));
                     let lost = RequestError::Lost { cause, sent: true };
-                    self.handle_request_error(lost, info, &mut retry, deadline)?;
+                    self.handle_request_error(lost, info, retry, deadline)?;
                 }
             }
         }
@@ -296,9 +312,19 @@ impl Client {
                 Err(Error::TooLarge { operation: info.name, length, limit })
             }
             RequestError::Deadline { sent } if sent && !info.repeatable => Err(unknown),
-            RequestError::Deadline { .. } => Err(Error::DeadlineExceeded),
+            RequestError::Deadline { .. } if Instant::now() >= deadline => {
+                Err(Error::DeadlineExceeded)
+            }
+            // The engine has used up its part of the time.
+            RequestError::Deadline { sent } => {
+                let lost = RequestError::Lost { cause: ConnectionError::Stalled, sent };
+                self.handle_request_error(lost, info, retry, deadline)
+            }
             RequestError::Lost { sent, .. } if sent && !info.repeatable => Err(unknown),
-            RequestError::Lost { cause, .. } => {
+            RequestError::Lost { cause, sent } => {
+                if sent {
+                    retry.unknown_outcome.on_lost_reply(info);
+                }
                 self.engines.mark_failed(self.current);
                 retry.record_error(self.endpoint(), &cause);
                 retry.count_attempt(self.engines.endpoints().len(), deadline)
@@ -341,8 +367,9 @@ struct RetryState {
     attempts: usize,
     /// A login refusal that every other engine would return too.
     login_error: Option<Error>,
-    /// The engines that could not use the key's device, once for each refusal.
-    lacked_device: Vec<usize>,
+    /// The engines that have failed or refused this call, once for each time.
+    failed: Vec<Endpoint>,
+    unknown_outcome: UnknownOutcome,
     rounds: usize,
 }
 
@@ -357,15 +384,24 @@ impl RetryState {
             }
             _ => {}
         }
-        self.engines.retain(|engine| engine.endpoint != *endpoint);
-        self.engines.push(engine_failure(endpoint, cause));
+        self.record_failure(engine_failure(endpoint, cause));
     }
 
     fn record_refusal(&mut self, endpoint: &Endpoint, refusal: Refusal) {
-        self.engines.retain(|engine| engine.endpoint != *endpoint);
-        self.engines
-            .push(EngineFailure { endpoint: endpoint.clone(), reason: refusal.to_string() });
+        let reason = refusal.to_string();
+        self.record_failure(EngineFailure { endpoint: endpoint.clone(), reason });
         self.refusal = Some(refusal);
+    }
+
+    fn record_failure(&mut self, failure: EngineFailure) {
+        self.failed.push(failure.endpoint.clone());
+        self.engines.retain(|engine| engine.endpoint != failure.endpoint);
+        self.engines.push(failure);
+    }
+
+    /// Returns how often an engine has failed or refused this call.
+    fn failures(&self, endpoint: &Endpoint) -> usize {
+        self.failed.iter().filter(|failed| *failed == endpoint).count()
     }
 
     /// Counts a failed attempt, and backs off once every engine has been tried.

@@ -30,6 +30,8 @@ pub(crate) enum ConnectionError {
     Protocol(#[from] ProtocolError),
     #[error("no answer to {waiting_for} within {} ms", .after.as_millis())]
     Timeout { waiting_for: &'static str, after: Duration },
+    #[error("no reply within half of the remaining time")]
+    Stalled,
     #[error("{LOGIN_REFUSED}{0}")]
     Login(Refusal),
     #[error("{0}")]

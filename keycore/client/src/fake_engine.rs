@@ -12,6 +12,7 @@ use keycore_wire::{
     ClusterState, Contact, Done, Limits, MachineList, RandomBytes, Refusal, RefusalCode, Reply,
     Request, Role, Secret, SessionGrant, SessionToken, Signature, UnixMillis, UserId,
 };
+use proptest::prelude::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
@@ -19,6 +20,7 @@ use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::Instant;
 
 use crate::endpoint::Endpoint;
+use crate::members::Distance;
 
 pub(crate) const PASSWORD: &str = "the right password";
 
@@ -79,6 +81,47 @@ impl Action {
     }
 }
 
+/// An engine of a generated test.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct GeneratedEngine {
+    pub(crate) distance: Distance,
+    /// How long a signature takes, which the pool counts as a cost.
+    pub(crate) latency: Duration,
+    /// The refusal of all signatures.
+    pub(crate) refusal: Option<RefusalCode>,
+}
+
+impl GeneratedEngine {
+    /// Generates up to 16 engines, of which at least one signs.
+    pub(crate) fn cluster() -> impl Strategy<Value = Vec<Self>> {
+        let distances = vec![Distance::Near, Distance::OtherMachine, Distance::OtherZone];
+        let mut codes = RefusalCode::ALL.to_vec();
+        codes.retain(|code| code.is_retryable() && code.blame() == keycore_wire::Blame::Engine);
+        let refusal = prop::option::weighted(0.9, prop::sample::select(codes));
+        let engine = (prop::sample::select(distances), 0..40_u64, refusal).prop_map(
+            |(distance, millis, refusal)| Self {
+                distance,
+                latency: Duration::from_millis(millis),
+                refusal,
+            },
+        );
+        (prop::collection::vec(engine, 1..=16), any::<prop::sample::Index>()).prop_map(
+            |(mut engines, signer)| {
+                signer.get_mut(&mut engines).refusal = None;
+                engines
+            },
+        )
+    }
+
+    pub(crate) fn reply(self, request: &Request<'_>) -> Action {
+        match (request, self.refusal) {
+            (Request::TlsSign(_), Some(code)) => Action::Refuse(code),
+            (Request::TlsSign(_), None) => Action::Delay(self.latency),
+            _ => Action::Reply,
+        }
+    }
+}
+
 type Script = Box<dyn FnMut(&Request<'_>) -> Action>;
 
 pub(crate) struct Behaviour {
@@ -87,6 +130,8 @@ pub(crate) struct Behaviour {
     pub(crate) max_in_flight: Cell<u16>,
     pub(crate) connections: Cell<usize>,
     pub(crate) reads: Cell<usize>,
+    /// Connections that were accepted at a lower value get no replies.
+    epoch: Cell<usize>,
 }
 
 impl Behaviour {
@@ -121,6 +166,7 @@ impl FakeEngine {
                 max_in_flight: Cell::new(256),
                 connections: Cell::new(0),
                 reads: Cell::new(0),
+                epoch: Cell::new(0),
             }),
             cluster: Rc::clone(cluster),
             frozen: watch::Sender::new(false),
@@ -136,6 +182,11 @@ impl FakeEngine {
     /// Simulates SIGSTOP or SIGCONT. A frozen engine loses no data, but does not reply.
     pub(crate) fn freeze(&self, frozen: bool) {
         self.frozen.send_replace(frozen);
+    }
+
+    /// Simulates a firewall that has lost its state: only new connections work.
+    pub(crate) fn silence_connections(&self) {
+        self.behaviour.epoch.update(|epoch| epoch + 1);
     }
 
     /// Simulates SIGKILL.
@@ -205,8 +256,12 @@ async fn serve(
     });
     let mut bytes = Vec::with_capacity(64 * 1024);
     let mut user = User::default();
+    let epoch = behaviour.epoch.get();
     loop {
         wait_until_resumed(frozen).await;
+        if epoch != behaviour.epoch.get() {
+            bytes.clear();
+        }
         while let Some(frame) = next_request(&mut bytes) {
             for (delay, bytes) in handle_request(behaviour, cluster, &mut user, &frame) {
                 if delay.is_zero() {

@@ -41,6 +41,7 @@ mod fake_engine;
 mod identity;
 mod members;
 mod operation;
+mod outcome;
 #[cfg(feature = "pool")]
 mod pool;
 mod session;

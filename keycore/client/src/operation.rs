@@ -1,6 +1,9 @@
 //! The properties of an operation that the pool and the blocking client need.
 
-use keycore_wire::{BackupList, Effect, Operation, Recorded, RefusalCode, Repeat, SessionList};
+use keycore_wire::{
+    BackupChunk, BackupEnd, BackupEndBy, BackupList, Effect, Operation, Recorded, RefusalCode,
+    Repeat, SessionList, UnsealCluster,
+};
 
 /// The static properties of an operation.
 #[derive(Debug, Clone, Copy)]
@@ -19,6 +22,8 @@ pub(crate) struct OperationInfo {
     pub(crate) reads_store: bool,
     /// Whether the request or its reply contains a secret, so that their buffers must be zeroized.
     pub(crate) secret: bool,
+    /// Whether the request continues an unsealing or an upload, which no other engine knows of.
+    pub(crate) continues_at_engine: bool,
 }
 
 impl OperationInfo {
@@ -35,36 +40,51 @@ impl OperationInfo {
                 && T::ROW.opcode != SessionList::ROW.opcode
                 && T::ROW.opcode != BackupList::ROW.opcode,
             secret: T::SECRET,
+            continues_at_engine: T::ROW.opcode == UnsealCluster::ROW.opcode
+                || T::ROW.opcode == BackupChunk::ROW.opcode
+                || T::ROW.opcode == BackupEnd::ROW.opcode
+                || T::ROW.opcode == BackupEndBy::ROW.opcode,
         }
     }
 
     /// Returns whether the request can be retried after this refusal without executing it twice.
     pub(crate) fn may_retry_after(self, code: RefusalCode) -> bool {
-        let was_not_executed = matches!(
-            code,
-            RefusalCode::TooManyInFlight
-                | RefusalCode::NotLoggedIn
-                | RefusalCode::SessionEnded
-                | RefusalCode::Overloaded
-                | RefusalCode::ShuttingDown
-                | RefusalCode::Sealed
-                | RefusalCode::CutOff
-                | RefusalCode::ClockOff
-                | RefusalCode::ReadOnly
-        );
-        code.is_retryable() && (self.repeatable || was_not_executed)
+        // The next refusal would only say that nothing is in progress, and hide the cause.
+        if self.continues_at_engine && code == RefusalCode::AuditUnavailable {
+            return false;
+        }
+        code.is_retryable() && (self.repeatable || was_not_executed(code))
     }
 }
 
-/// Returns whether the engine refuses all work until its problem is fixed. Other engines may still
-/// work.
-pub(crate) fn is_engine_unavailable(code: RefusalCode) -> bool {
-    matches!(code, RefusalCode::SelfTestFailed | RefusalCode::Sealed | RefusalCode::CutOff)
+/// Returns whether a retryable refusal guarantees that the request had no effect.
+pub(crate) fn was_not_executed(code: RefusalCode) -> bool {
+    matches!(
+        code,
+        RefusalCode::TooManyInFlight
+            | RefusalCode::NotLoggedIn
+            | RefusalCode::SessionEnded
+            | RefusalCode::Overloaded
+            | RefusalCode::AuditUnavailable
+            | RefusalCode::ShuttingDown
+            | RefusalCode::Sealed
+            | RefusalCode::CutOff
+            | RefusalCode::ClockOff
+            | RefusalCode::ReadOnly
+    )
+}
+
+/// Returns whether an unavailable engine also counts as down, and gets no call until it accepts a
+/// login. One with a failing disk or hanging workers remains the last resort instead: it may sign
+/// again at any moment.
+pub(crate) fn is_engine_down(code: RefusalCode) -> bool {
+    code.is_engine_unavailable()
+        && !matches!(code, RefusalCode::AuditUnavailable | RefusalCode::ShuttingDown)
 }
 
 /// Returns whether the engine will refuse later requests too, so that others should get them.
 pub(crate) fn should_avoid_engine(code: RefusalCode) -> bool {
-    is_engine_unavailable(code) || is_store_outage(code)
+    code.is_engine_unavailable() || is_store_outage(code)
 }
 
 /// Returns whether the engine can't commit to its store, and so can't check a password.

@@ -215,6 +215,21 @@ codes! {
     ReadOnly = 110, Engine, true;
 }
 
+impl RefusalCode {
+    /// Returns whether the engine can't serve at all, whatever the request and its key are. An
+    /// engine that is overloaded, or that only can't make changes, still serves.
+    pub fn is_engine_unavailable(self) -> bool {
+        matches!(
+            self,
+            Self::AuditUnavailable
+                | Self::CutOff
+                | Self::Sealed
+                | Self::SelfTestFailed
+                | Self::ShuttingDown
+        )
+    }
+}
+
 impl From<RefusalCode> for u8 {
     fn from(code: RefusalCode) -> Self {
         code.code()

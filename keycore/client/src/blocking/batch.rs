@@ -5,7 +5,7 @@ use std::time::Instant;
 use keycore_wire::{Effect, Operation, WipedVec, request_len};
 use zeroize::Zeroizing;
 
-use super::Client;
+use super::{Client, RetryState};
 use crate::operation::OperationInfo;
 use crate::session::encode;
 
@@ -49,10 +49,12 @@ impl Client {
             is_write: false,
             reads_store: false,
             secret: false,
+            continues_at_engine: false,
         };
         let silence_limit = self.silence_limit(info, deadline);
+        let until = self.engines.reply_deadline(deadline, &RetryState::default());
         let Some(connection) = &mut self.connection else { return };
-        if connection.round_trip_batch(requests, deadline, silence_limit, on_reply).is_err() {
+        if connection.round_trip_batch(requests, until, silence_limit, on_reply).is_err() {
             self.connection = None;
             self.engines.mark_failed(self.current);
         }

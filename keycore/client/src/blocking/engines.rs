@@ -154,14 +154,12 @@ impl Engines {
         }
         loop {
             let mut order = self.order(first);
-            if !retry.lacked_device.is_empty() {
-                // Otherwise the call would alternate between the nearest engines.
-                let refusals =
-                    |index| retry.lacked_device.iter().filter(|it| **it == index).count();
-                order.sort_by_cached_key(|&index| (self.is_avoided(index), refusals(index)));
-            }
+            // Otherwise the call would alternate between the nearest engines.
+            order.sort_by_cached_key(|&index| retry.failures(&self.endpoints[index]));
             for (&index, remaining) in order.iter().zip((1..=order.len()).rev()) {
-                match self.open(index, identity, attempt_deadline(deadline, remaining), deadline) {
+                let hello_deadline = attempt_deadline(deadline, remaining);
+                let login_deadline = self.reply_deadline(deadline, retry);
+                match self.open(index, identity, hello_deadline, login_deadline) {
                     Ok((connection, hello)) => return Ok((index, connection, hello)),
                     Err(cause) => retry.record_error(&self.endpoints[index], &cause),
                 }
@@ -171,6 +169,18 @@ impl Engines {
             }
             retry.back_off(deadline)?;
         }
+    }
+
+    /// Returns until when to wait for a login or a quick request. An engine whose disk hangs still
+    /// answers pings, so half of the time is kept while another machine may be left to try. The
+    /// engines of a single machine share its disk, and one of them gets all the time.
+    pub(super) fn reply_deadline(&self, deadline: Instant, retry: &RetryState) -> Instant {
+        let has_untried_engine = retry.engines.len() + 1 < self.endpoints.len();
+        if !has_untried_engine || !self.spans_machines() {
+            return deadline;
+        }
+        let now = Instant::now();
+        now + deadline.saturating_duration_since(now) / 2
     }
 
     /// Returns whether the engines may be on several machines.

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use keycore_wire::{
     DeleteKey, KeyId, Ping, Random, RefusalCode, Request, Role, Secret, SessionGrant, SessionToken,
-    SignatureScheme, SpkiSha256, TlsSign, UnixMillis, UserId,
+    SignatureScheme, SpkiSha256, TlsSign, UnixMillis, UserId, UserLogout,
 };
 use tokio::task::LocalSet;
 
 use super::Client;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
-use crate::fake_engine::{Action, Cluster, FakeEngine, PASSWORD};
+use crate::fake_engine::{Action, Cluster, FakeEngine, GeneratedEngine, PASSWORD};
 use crate::identity::Identity;
 
 /// Runs the engines on this thread and the blocking client on another.
@@ -368,6 +368,70 @@ fn a_call_reaches_the_far_engine_that_has_the_device() {
         let mut client = engines.connect(Some(&identity()), deadline).unwrap();
         sign(&mut client, b"message").unwrap();
         assert_eq!(*client.endpoint(), endpoints[2]);
+    });
+}
+
+proptest::proptest! {
+    #![proptest_config(proptest::test_runner::Config::with_cases(32))]
+
+    #[test]
+    fn a_call_succeeds_if_one_engine_would_serve_it(generated in GeneratedEngine::cluster()) {
+        let distances: Vec<_> = generated.iter().map(|engine| engine.distance).collect();
+        let script = |index: usize, engine: &mut FakeEngine, _: &Cluster| {
+            let generated = GeneratedEngine { latency: Duration::ZERO, ..generated[index] };
+            engine.script(move |request| generated.reply(request));
+        };
+        run(generated.len(), script, |endpoints| {
+            let mut engines: Vec<_> = endpoints.into_iter().zip(distances).collect();
+            engines.sort_by_key(|(_, distance)| *distance);
+            let engines = super::Engines::with_distances(engines, Arc::default());
+            let identity = identity();
+            for _ in 0..3 {
+                let deadline = Instant::now() + Duration::from_secs(60);
+                sign(&mut engines.connect(Some(&identity), deadline).unwrap(), b"message").unwrap();
+            }
+        });
+    }
+}
+
+/// Its disk may hang, for example.
+#[test]
+fn fails_over_from_a_machine_that_answers_only_pings() {
+    use crate::members::Distance;
+    for ignored in ["Login", "TlsSign"] {
+        let script = |index, engine: &mut FakeEngine, _: &Cluster| {
+            engine.script(move |request| match index {
+                0 if request.name() == ignored => Action::Ignore,
+                _ => Action::Reply,
+            });
+        };
+        run(2, script, |endpoints| {
+            let engines = endpoints.iter().cloned().zip([Distance::Near, Distance::OtherZone]);
+            let engines = super::Engines::with_distances(engines.collect(), Arc::default());
+            let deadline = Instant::now() + Duration::from_secs(6);
+            let mut client = engines.connect(Some(&identity()), deadline).unwrap();
+            sign(&mut client, b"message").unwrap();
+            assert_eq!(*client.endpoint(), endpoints[1]);
+        });
+    }
+}
+
+#[test]
+fn a_change_whose_reply_is_lost_has_an_unknown_outcome_if_the_retries_are_refused() {
+    let script = |index, engine: &mut FakeEngine, _: &Cluster| {
+        let mut is_first = index == 0;
+        engine.script(move |request| match request {
+            Request::UserLogout(_) if core::mem::take(&mut is_first) => {
+                Action::Bytes(vec![0xff; 8])
+            }
+            Request::UserLogout(_) => Action::Refuse(RefusalCode::AuditUnavailable),
+            _ => Action::Reply,
+        });
+    };
+    run(2, script, |endpoints| {
+        let logout = UserLogout { name: "web".parse().unwrap() };
+        let error = connected(&endpoints).call(&logout).unwrap_err();
+        assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error}");
     });
 }
 

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::dispatch::Dispatch;
 use crate::error::Error;
 use crate::operation::OperationInfo;
+use crate::outcome::UnknownOutcome;
 
 /// The maximum number of concurrent attempts: the first, its hedge, and one more if both engines
 /// have problems.
@@ -39,8 +40,11 @@ pub(super) struct Call {
     pub(super) requests_sent: u8,
     /// The engine that received the hedged request.
     pub(super) hedge: Option<usize>,
-    /// The engines that could not use the key's device, once for each refusal.
+    /// The engines that have refused this call, once for each refusal.
     pub(super) refused_by: Vec<usize>,
+    /// The engines that could not use the key's device, for this call or a recent one.
+    pub(super) lacks_device: Vec<usize>,
+    pub(super) unknown_outcome: UnknownOutcome,
     pub(super) outcome: Option<Result<usize, Error>>,
     attempts: [Option<Attempt>; MAX_IN_FLIGHT],
     waker: Option<Waker>,
@@ -70,6 +74,8 @@ impl Call {
             requests_sent: 0,
             hedge: None,
             refused_by: Vec::new(),
+            lacks_device: Vec::new(),
+            unknown_outcome: UnknownOutcome::default(),
             outcome: None,
             attempts: [None; MAX_IN_FLIGHT],
             waker: None,
@@ -83,6 +89,11 @@ impl Call {
 
     pub(super) fn was_sent_to(&self, engine: usize) -> bool {
         self.attempts().any(|attempt| attempt.engine == engine)
+    }
+
+    /// Returns how often `engine` has refused this call.
+    pub(super) fn refusals(&self, engine: usize) -> usize {
+        self.refused_by.iter().filter(|&&other| other == engine).count()
     }
 
     /// Returns when the call was sent to `engine`. `None` unless the call is unfinished and that is
@@ -104,6 +115,15 @@ impl Call {
         }
     }
 
+    /// Stops waiting for the oldest attempt, if no other can be added. Its reply still counts.
+    pub(super) fn make_room_for_attempt(&mut self) {
+        // `None` sorts first, so a free entry is chosen if there is one.
+        let oldest = self.attempts.iter_mut().min_by_key(|attempt| attempt.map(|it| it.sent));
+        if let Some(oldest) = oldest {
+            *oldest = None;
+        }
+    }
+
     /// Removes the attempt at `engine`, after it has completed or failed.
     pub(super) fn remove_attempt(&mut self, engine: usize) -> Option<Attempt> {
         self.attempts
@@ -121,7 +141,7 @@ impl Call {
     }
 
     pub(super) fn finish(&mut self, outcome: Result<usize, Error>) {
-        self.outcome = Some(outcome);
+        self.outcome = Some(outcome.map_err(|error| self.unknown_outcome.error(error)));
         if let Some(waker) = self.waker.take() {
             waker.wake();
         }

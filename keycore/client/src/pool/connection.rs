@@ -4,18 +4,19 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::backoff::Backoff;
 use super::dispatch::Dispatch;
 use crate::connection_error::ConnectionError;
 use crate::endpoint::Endpoint;
+use crate::session::Session;
 use crate::stream::AsyncStream;
 
 /// The maximum number of reads before yielding to other tasks.
@@ -44,7 +45,7 @@ pub(super) async fn run(dispatch: Rc<RefCell<Dispatch>>, index: usize) {
                         connect_timeout,
                     ));
                 }
-                poll_fn(|cx| pump(&mut stream, &mut dispatch.borrow_mut(), index, cx)).await
+                serve(&mut stream, &dispatch, index).await
             }
             Ok(Err(error)) => ConnectionError::Connect(error),
             Err(_elapsed) => {
@@ -58,6 +59,55 @@ pub(super) async fn run(dispatch: Rc<RefCell<Dispatch>>, index: usize) {
         if !delay.is_zero() {
             sleep(delay).await;
         }
+    }
+}
+
+/// Performs a connection's I/O until it closes.
+///
+/// A frozen engine and a dead connection, as behind a firewall that has lost its state, are both
+/// silent. Only a new connection can tell them apart. The old one stays open until the new one is
+/// answered, because a frozen engine would still complete its requests.
+async fn serve(
+    stream: &mut AsyncStream,
+    dispatch: &RefCell<Dispatch>,
+    index: usize,
+) -> ConnectionError {
+    let mut new_connection = None;
+    poll_fn(|cx| {
+        let mut dispatch = dispatch.borrow_mut();
+        if let Poll::Ready(cause) = pump(stream, &mut dispatch, index, cx) {
+            return Poll::Ready(cause);
+        }
+        let engine = &dispatch.engines()[index];
+        if !engine.is_ignoring_pings() {
+            new_connection = None;
+            return Poll::Pending;
+        }
+        let answered = new_connection.get_or_insert_with(|| {
+            Box::pin(await_hello(engine.endpoint().clone(), dispatch.connect_timeout()))
+        });
+        ready!(answered.as_mut().poll(cx));
+        let after = engine.silence(Instant::now()).unwrap_or_default();
+        Poll::Ready(ConnectionError::Timeout { waiting_for: "a ping", after })
+    })
+    .await
+}
+
+/// Returns once the engine has answered on a new connection. Makes one attempt in each `interval`.
+async fn await_hello(endpoint: Endpoint, interval: Duration) {
+    loop {
+        let until = Instant::now() + interval;
+        let attempt = async {
+            let mut stream = AsyncStream::connect(&endpoint).await?;
+            let name = concat!("keycore-client/", env!("CARGO_PKG_VERSION"));
+            stream.write_all(Session::<()>::new(name).unwritten()).await?;
+            stream.flush().await?;
+            stream.read_u8().await
+        };
+        if let Ok(Ok(_)) = timeout_at(until, attempt).await {
+            return;
+        }
+        sleep_until(until).await;
     }
 }
 

@@ -49,7 +49,7 @@ impl DeviceRefusals {
 
 /// Returns the extra cost of engine `index` for a call that these engines have refused. Engines on
 /// the same machine share the device, so the call goes to another machine first.
-pub(super) fn cost(refused_by: &[usize], engines: &[Engine], index: usize) -> usize {
+pub(super) fn cost(lacks_device: &[usize], engines: &[Engine], index: usize) -> usize {
     /// Exceeds the costs of queues and distances.
     const SAME_MACHINE_COST: usize = 1 << 13;
     let endpoint = engines[index].endpoint();
@@ -59,7 +59,7 @@ pub(super) fn cost(refused_by: &[usize], engines: &[Engine], index: usize) -> us
         (_, other) if endpoint.shares_remote_host(other) => SAME_MACHINE_COST,
         _ => 0,
     };
-    refused_by.iter().map(cost).sum()
+    lacks_device.iter().map(cost).sum()
 }
 
 /// The key of a request for a signature, as the request names it.

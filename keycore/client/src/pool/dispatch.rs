@@ -28,13 +28,14 @@ use crate::contact::Freshness;
 use crate::endpoint::Endpoint;
 use crate::error::Error;
 use crate::members::Distance;
-use crate::operation::{OperationInfo, is_engine_unavailable, requires_login, should_avoid_engine};
+use crate::operation::{OperationInfo, is_engine_down, requires_login, should_avoid_engine};
 use crate::session::{Event, ProtocolError, SendError, Session};
 
 mod reads;
 mod timing;
 
-/// The maximum number of requests per call, including hedges and retries.
+/// The maximum number of requests per call, including hedges and retries. A refused call exceeds it
+/// while there is an engine that has not refused it.
 const MAX_REQUESTS_SENT: u8 = 8;
 
 /// State of one pool.
@@ -228,9 +229,9 @@ impl Dispatch {
         }
         let generation = self.next_generation;
         self.next_generation = generation.wrapping_add(1);
-        let refused_by = self.device_refusals.engines(&body, now);
+        let lacks_device = self.device_refusals.engines(&body, now);
         let slot = self.calls.insert(Call::new(generation, info, body, deadline));
-        self.calls[slot].refused_by = refused_by;
+        self.calls[slot].lacks_device = lacks_device;
         if info.reads_store {
             self.calls[slot].checks_contact_until = self.contact_deadline(deadline, now);
         }
@@ -244,7 +245,7 @@ impl Dispatch {
             self.earliest_deadline = Some(deadline);
             self.arm_timer(deadline);
         }
-        self.send_or_queue(key, None, now);
+        self.send_or_queue(key, now);
         key
     }
 
@@ -377,18 +378,21 @@ impl Dispatch {
             let (Tag::Call { key, .. } | Tag::Contact { key, .. }) = tag else { continue };
             let Some(call) = self.call(key) else { continue };
             call.remove_attempt(index);
+            call.unknown_outcome.on_lost_reply(call.info);
             if call.outcome.is_some() || call.attempts().next().is_some() {
                 continue;
             }
+            // A request that crashes engines must not reach all of them. Refusals do no such harm.
+            let unanswered = usize::from(call.requests_sent).saturating_sub(call.refused_by.len());
             if !call.info.repeatable {
                 let operation = call.info.name;
                 self.fail(key, Error::OutcomeUnknown { operation });
-            } else if call.requests_sent >= MAX_REQUESTS_SENT {
+            } else if unanswered >= usize::from(MAX_REQUESTS_SENT) {
                 let error = self.no_engine_error();
                 self.fail(key, error);
             } else {
                 self.counters.failovers += 1;
-                self.send_or_queue(key, None, now);
+                self.send_or_queue(key, now);
             }
         }
         // The queued calls may have been waiting for this engine.
@@ -412,14 +416,14 @@ impl Dispatch {
         }
     }
 
-    /// Sends the call to the best engine that doesn't have it yet, using `avoid` only as a last
-    /// resort. Queues the call if no engine has capacity.
-    fn send_or_queue(&mut self, key: CallKey, avoid: Option<usize>, now: Instant) {
+    /// Sends the call to the best engine that doesn't have it yet. Queues the call if no engine has
+    /// capacity.
+    fn send_or_queue(&mut self, key: CallKey, now: Instant) {
         let Some(call) = self.call(key).filter(|call| call.can_be_sent()) else { return };
         if call.queued_since.is_some() {
             return;
         }
-        if let Some(index) = self.best_engine(key, avoid, now) {
+        if let Some(index) = self.best_engine(key, now) {
             self.send(key, index, now);
         } else if self.queue.len() >= self.options.max_waiting {
             self.fail(key, Error::TooManyWaiting);
@@ -432,12 +436,8 @@ impl Dispatch {
         }
     }
 
-    fn best_engine(&mut self, key: CallKey, avoid: Option<usize>, now: Instant) -> Option<usize> {
-        let healthy = self
-            .cheapest_engine(key, now, |index, engine| engine.is_healthy() && Some(index) != avoid);
-        let is_avoided =
-            |index: usize, engine: &Engine| engine.is_healthy() && Some(index) == avoid;
-        healthy.or_else(|| self.cheapest_engine(key, now, is_avoided)).or_else(|| {
+    fn best_engine(&mut self, key: CallKey, now: Instant) -> Option<usize> {
+        self.cheapest_engine(key, now, |_, engine| engine.is_healthy()).or_else(|| {
             // If all engines appear frozen, use one anyway: it may be the first to recover.
             let is_unsent = self.call(key)?.attempts().next().is_none();
             if is_unsent {
@@ -448,6 +448,7 @@ impl Dispatch {
         })
     }
 
+    /// Returns the cheapest of the eligible engines that have refused the call least often.
     fn cheapest_engine(
         &mut self,
         key: CallKey,
@@ -470,7 +471,7 @@ impl Dispatch {
             });
             engine.request_cost(call.info, engine.speed.slowdown(fastest, self.counters.calls, now))
                 + if is_same_host { SAME_HOST_COST } else { 0 }
-                + device_refusals::cost(&call.refused_by, &self.engines, index)
+                + device_refusals::cost(&call.lacks_device, &self.engines, index)
         };
         let best = (0..count)
             .map(|step| (self.rotation + step) % count)
@@ -479,7 +480,7 @@ impl Dispatch {
                     && self.engines[index].has_capacity()
                     && !call.was_sent_to(index)
             })
-            .min_by_key(|&index| cost(index))?;
+            .min_by_key(|&index| (call.refusals(index), cost(index)))?;
         self.rotation = (best + 1) % count;
         Some(best)
     }
@@ -554,40 +555,42 @@ impl Dispatch {
             self.engines[index].on_session_ended(&self.options, &refusal, now);
         }
         let can_log_in = self.options.identity.is_some();
-        if is_engine_unavailable(refusal.code) && can_log_in {
+        if is_engine_down(refusal.code) && can_log_in {
             self.engines[index].on_unavailable(&refusal, now);
         } else if should_avoid_engine(refusal.code) {
             let is_write = self.call(key).is_some_and(|call| call.info.is_write);
-            self.engines[index].on_store_error(is_write, &refusal, now);
+            let only_writes = is_write && !refusal.code.is_engine_unavailable();
+            self.engines[index].avoid(only_writes, &refusal, now);
         }
-        if let Some(call) = self.calls.get_mut(key.slot as usize)
-            && refusal.is_device_unavailable()
-        {
-            call.refused_by.push(index);
+        let Some(call) = self.calls.get_mut(key.slot as usize) else { return };
+        if !call.info.may_retry_after(refusal.code) || session_ended && !can_log_in {
+            return self.fail(key, Error::Refused(refusal));
+        }
+        call.refused_by.push(index);
+        call.unknown_outcome.on_refusal(call.info, &refusal);
+        if refusal.is_device_unavailable() {
+            call.lacks_device.push(index);
             self.device_refusals.record(&call.body, index, now);
         }
-        let Some(call) = self.call(key) else { return };
-        let may_retry = call.info.may_retry_after(refusal.code) && (can_log_in || !session_ended);
-        if !may_retry || call.requests_sent >= MAX_REQUESTS_SENT {
-            // Another attempt in flight may still succeed, unless the request itself is invalid.
-            if !may_retry || call.attempts().next().is_none() {
-                self.fail(key, Error::Refused(refusal));
-            }
-            return;
-        }
+        // Another attempt in flight may still succeed.
         if call.attempts().next().is_some() {
             return;
         }
-        let requests_sent = u32::from(call.requests_sent);
+        let requests_sent = call.requests_sent;
+        let mut engines = self.engines.iter().enumerate();
+        let has_untried_engine =
+            engines.any(|(other, engine)| engine.may_serve() && call.refusals(other) == 0);
+        if requests_sent >= MAX_REQUESTS_SENT && !has_untried_engine {
+            return self.fail(key, Error::Refused(refusal));
+        }
         self.engines[index].counters.refusals_retried += 1;
         self.counters.failovers += 1;
-        let other =
-            self.cheapest_engine(key, now, |other, engine| other != index && engine.is_healthy());
-        match other {
-            Some(other) if requests_sent < u32::from(MAX_REQUESTS_SENT) / 2 => {
+        let cheapest = self.cheapest_engine(key, now, |_, engine| engine.is_healthy());
+        match cheapest {
+            Some(other) if self.calls[key.slot as usize].refusals(other) == 0 => {
                 self.send(key, other, now);
             }
-            _ if session_ended => self.send_or_queue(key, Some(index), now),
+            None if session_ended => self.send_or_queue(key, now),
             _ => {
                 let retry_at = now + timing::RETRY_DELAY * (1 << requests_sent.min(6));
                 self.retries.push(Reverse((retry_at, key)));
@@ -612,7 +615,7 @@ impl Dispatch {
     fn drain_queue(&mut self, now: Instant) {
         while let Some(&key) = self.queue.front() {
             if self.needs_engine(key) {
-                let Some(index) = self.best_engine(key, None, now) else { return };
+                let Some(index) = self.best_engine(key, now) else { return };
                 self.send(key, index, now);
             }
             if let Some(call) = self.call(key) {

@@ -39,12 +39,15 @@ use store_health::StorePoll;
 /// How long a connection must be usable before the reconnect backoff is reset.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// How long an engine is avoided after it could not use its store.
+/// How long an engine is avoided after it could not use its store, or could not serve.
 const AVOID_DURATION: Duration = Duration::from_secs(5);
 
 /// How long an engine that answers pings, but no calls, counts as busy rather than frozen. This
 /// covers a signature by a slow device.
 pub(super) const MAX_BUSY_TIME: Duration = Duration::from_secs(2);
+
+/// How long a busy engine may always take to answer a ping, before a new connection is tried.
+const MIN_PING_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The minimum interval between warnings about an engine that stays down.
 const WARNING_INTERVAL: Duration = Duration::from_mins(1);
@@ -109,7 +112,7 @@ pub(super) struct Engine {
     pub(super) hedges: VecDeque<(Instant, CallKey)>,
     /// Until this time, store writes go to other engines, because a write failed on this one.
     avoid_writes_until: Option<Instant>,
-    /// Until this time, all requests go to other engines, because a store read failed on this one.
+    /// Until this time, all requests go to other engines, because this one can't serve them.
     avoid_requests_until: Option<Instant>,
     /// The engine's last report on its contact, and when that report expires.
     freshness: Option<(Freshness, Instant)>,
@@ -136,6 +139,8 @@ pub(super) struct Engine {
     /// [`MAX_BUSY_TIME`], or half the time that the last quick call had if that is less.
     pub(super) max_busy_time: Duration,
     is_ping_in_flight: bool,
+    /// Whether a ping has been unanswered for so long that the connection may be dead.
+    is_ignoring_pings: bool,
     last_received: Instant,
     /// Serial number of the token that this connection logged in with.
     token_serial: Option<u64>,
@@ -199,6 +204,7 @@ impl Engine {
             progressed_at: now,
             max_busy_time: MAX_BUSY_TIME,
             is_ping_in_flight: false,
+            is_ignoring_pings: false,
             last_received: now,
             token_serial: None,
             logged_in_at: None,
@@ -286,8 +292,13 @@ impl Engine {
         self.suspect
     }
 
+    /// Returns whether the engine is ready, or about to be.
+    pub(super) fn may_serve(&self) -> bool {
+        self.is_ready() || self.is_logging_in() || self.is_connecting_first()
+    }
+
     /// Returns whether the hello is complete and the engine may become ready at any moment.
-    pub(super) fn is_logging_in(&self) -> bool {
+    fn is_logging_in(&self) -> bool {
         let in_progress = match self.login {
             Login::Idle { .. } => false,
             Login::Due(_) => self.last_error.is_none(),
@@ -297,7 +308,7 @@ impl Engine {
     }
 
     /// Returns whether the first attempt to connect has neither succeeded nor failed yet.
-    pub(super) fn is_connecting_first(&self) -> bool {
+    fn is_connecting_first(&self) -> bool {
         matches!(self.phase, Phase::Connecting | Phase::AwaitingHello { .. })
             && self.last_error.is_none()
             && self.is_member()
@@ -364,9 +375,10 @@ impl Engine {
         self.avoid_requests_until.is_some() || is_write && self.avoid_writes_until.is_some()
     }
 
-    /// Avoids the engine after a store error. An engine that is partitioned from the other machines
-    /// can't write but still signs, so a refused write only diverts writes.
-    pub(super) fn on_store_error(&mut self, is_write: bool, refusal: &Refusal, now: Instant) {
+    /// Avoids the engine after a refusal that later requests would get too. An engine that is
+    /// partitioned from the other machines can't write but still signs, so `is_write` only diverts
+    /// writes.
+    pub(super) fn avoid(&mut self, is_write: bool, refusal: &Refusal, now: Instant) {
         if !self.will_refuse(is_write) && self.logs("avoided") {
             warn!(engine = %self.endpoint, %refusal, changes = is_write,
                 "temporarily avoiding the engine");
@@ -428,6 +440,7 @@ impl Engine {
         self.close_cause = None;
         self.quick_in_flight = 0;
         self.is_ping_in_flight = false;
+        self.is_ignoring_pings = false;
         self.last_received = now;
         self.avoid_writes_until = None;
         self.avoid_requests_until = None;
@@ -481,6 +494,7 @@ impl Engine {
         }
         self.last_received = now;
         self.silent_since = now;
+        self.is_ignoring_pings = false;
         let recovered = core::mem::take(&mut self.suspect);
         if recovered && self.logs("responding") {
             info!(engine = %self.endpoint, "the engine is responding again");
@@ -569,6 +583,19 @@ impl Engine {
         is_sent
     }
 
+    /// Returns when a connection with an unanswered ping is compared with a new one. That leaves
+    /// the waiting calls most of their time.
+    fn new_connection_due(&self) -> Option<Instant> {
+        if !self.is_ping_in_flight || self.is_ignoring_pings {
+            return None;
+        }
+        Some(self.silent_since + MIN_PING_TIMEOUT.max(self.max_busy_time / 2))
+    }
+
+    pub(super) fn is_ignoring_pings(&self) -> bool {
+        self.is_ignoring_pings
+    }
+
     /// Closes the connection, so that no more requests are sent on it.
     pub(super) fn close_with(&mut self, cause: ConnectionError) {
         self.ready = false;
@@ -620,6 +647,7 @@ impl Engine {
         self.suspect = false;
         self.close_cause = None;
         self.quick_in_flight = 0;
+        self.is_ping_in_flight = false;
         self.login = Login::Idle { refresh_at: None };
         self.token_serial = None;
         (self.session.take().map(Session::into_pending).unwrap_or_default(), was_stable)
@@ -649,6 +677,10 @@ impl Engine {
             }
             (Phase::Open, Login::Idle { .. }) => self.renew_token_for_remote(options, now),
             _ => {}
+        }
+        if self.new_connection_due().is_some_and(|due| due <= now) {
+            self.is_ignoring_pings = true;
+            self.wake_io_task();
         }
         if self.silence(now).is_some_and(|silence| silence >= options.drop_after) {
             self.close_with(ConnectionError::Timeout {
@@ -693,7 +725,7 @@ impl Engine {
             }
         };
         let avoid_until = self.avoid_writes_until.into_iter().chain(self.avoid_requests_until);
-        login.into_iter().chain(silence).chain(avoid_until).min()
+        login.into_iter().chain(silence).chain(self.new_connection_due()).chain(avoid_until).min()
     }
 
     /// Sets the waker of the I/O task, or `None` while that task is running.

@@ -35,7 +35,8 @@ pub struct PoolOptions {
     /// How often an idle connection is pinged. Default: 1 s.
     pub ping_interval: Duration,
     /// The timeout for quick requests. If an engine stays unresponsive for this long, its
-    /// connection is closed. Default: 10 s.
+    /// connection is closed. That happens within about a second if the engine answers on a new
+    /// connection. Default: 10 s.
     pub drop_after: Duration,
     /// The maximum number of calls that can be queued for a connection. Default: 65,536.
     pub max_waiting: usize,

@@ -21,6 +21,7 @@ mod failure;
 mod login;
 mod placement;
 mod protocol;
+mod refusals;
 mod speed;
 
 /// Fake engines, and a pool that is logged in to all of them.

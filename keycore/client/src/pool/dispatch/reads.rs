@@ -33,7 +33,7 @@ impl Dispatch {
         {
             self.send(key, index, now);
         } else if self.needs_engine(key) {
-            self.send_or_queue(key, None, now);
+            self.send_or_queue(key, now);
         }
     }
 }

@@ -74,7 +74,7 @@ impl Dispatch {
         let stuck: Vec<CallKey> = self
             .calls
             .iter()
-            .filter(|(_, call)| call.info.quick && call.info.repeatable && call.can_be_sent())
+            .filter(|(_, call)| call.info.quick && call.info.repeatable && call.outcome.is_none())
             .filter(|(_, call)| {
                 call.attempts().next().is_some()
                     && call.attempts().all(|attempt| self.engines[attempt.engine].is_suspect())
@@ -83,7 +83,8 @@ impl Dispatch {
             .collect();
         for key in stuck {
             self.counters.failovers += 1;
-            self.send_or_queue(key, None, now);
+            self.calls[key.slot as usize].make_room_for_attempt();
+            self.send_or_queue(key, now);
         }
     }
 
@@ -183,7 +184,7 @@ impl Dispatch {
             }
             self.retries.pop();
             if self.call(key).is_some_and(|call| call.attempts().next().is_none()) {
-                self.send_or_queue(key, None, now);
+                self.send_or_queue(key, now);
             }
         }
     }
@@ -226,9 +227,7 @@ impl Dispatch {
     }
 
     fn may_recover(&self) -> bool {
-        self.engines.iter().any(|engine| {
-            engine.is_ready() || engine.is_logging_in() || engine.is_connecting_first()
-        })
+        self.engines.iter().any(Engine::may_serve)
     }
 
     fn hedge_delay(&self, index: usize) -> Duration {
@@ -242,21 +241,19 @@ impl Dispatch {
         (self.hedge_delay(index).max(latency) * SUSPECT_HEDGE_DELAYS).max(MIN_SUSPECT_TIME)
     }
 
-    /// Returns the silence after which an engine is probed. A single engine is never suspected, so
-    /// it needs no probes.
-    fn probe_after(&self, index: usize) -> Option<Duration> {
-        (self.engines.len() > 1).then(|| self.suspect_after(index) / 3)
+    /// Returns the silence after which an engine is probed.
+    fn probe_after(&self, index: usize) -> Duration {
+        self.suspect_after(index) / 3
     }
 
     pub(super) fn probe_due(&self, index: usize) -> Option<Instant> {
-        self.engines[index].probe_due(self.probe_after(index)?)
+        self.engines[index].probe_due(self.probe_after(index))
     }
 
     fn probe_silent_engines(&mut self, now: Instant) {
         for index in 0..self.engines.len() {
-            if let Some(delay) = self.probe_after(index) {
-                self.engines[index].probe(delay, now);
-            }
+            let delay = self.probe_after(index);
+            self.engines[index].probe(delay, now);
         }
     }
 

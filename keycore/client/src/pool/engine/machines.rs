@@ -5,7 +5,7 @@ use tokio::time::Instant;
 
 use super::{Engine, PoolOptions, Tag};
 use crate::members::Members;
-use crate::operation::{is_engine_unavailable, requires_login};
+use crate::operation::{is_engine_down, requires_login};
 
 /// The polling state of one connection.
 pub(super) enum MachinePoll {
@@ -44,7 +44,7 @@ impl Engine {
             Err(ReplyError::Refused(refusal)) => match refusal.code {
                 RefusalCode::UnknownOperation => self.machine_poll = MachinePoll::Unsupported,
                 code if requires_login(code) => self.on_session_ended(options, &refusal, now),
-                code if is_engine_unavailable(code) && options.identity.is_some() => {
+                code if is_engine_down(code) && options.identity.is_some() => {
                     self.on_unavailable(&refusal, now);
                 }
                 _ => {}

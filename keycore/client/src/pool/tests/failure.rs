@@ -534,3 +534,44 @@ fn only_the_first_calls_of_an_outage_wait_for_a_restart() {
         }
     });
 }
+
+#[test]
+fn silent_connections_are_replaced_before_their_calls_expire() {
+    for (engines, seconds) in [(1, 5), (2, 5), (2, 1), (6, 5), (6, 1)] {
+        run(async {
+            let setup = Setup::new(engines).await;
+            spawn_local(wait_until("the test ends", || false));
+            assert!(sign_many(&setup.pool, 8).await.1.is_empty());
+            setup.engines.iter().for_each(FakeEngine::silence_connections);
+            for _ in 0..20 {
+                sign(&setup.pool, b"message", Duration::from_secs(seconds)).await.unwrap();
+            }
+        });
+    }
+}
+
+#[test]
+fn a_pause_of_all_engines_closes_no_connection() {
+    run(async {
+        let setup = Setup::new(2).await;
+        spawn_local(wait_until("the test ends", || false));
+        setup.engines.iter().for_each(|engine| engine.freeze(true));
+        let pool = setup.pool.clone();
+        let calls = spawn_local(async move { sign_many(&pool, 8).await });
+        sleep(Duration::from_secs(4)).await;
+        setup.engines.iter().for_each(|engine| engine.freeze(false));
+        assert!(calls.await.unwrap().1.is_empty());
+        sleep(Duration::from_secs(1)).await;
+        assert!(setup.pool.status().iter().all(|engine| engine.counters.losses == 0));
+    });
+}
+
+#[test]
+fn a_call_passes_any_number_of_frozen_engines() {
+    run(async {
+        let setup = Setup::new(6).await;
+        spawn_local(wait_until("the test ends", || false));
+        setup.engines[..5].iter().for_each(|engine| engine.freeze(true));
+        sign(&setup.pool, b"message", Duration::from_secs(5)).await.unwrap();
+    });
+}

@@ -7,7 +7,7 @@ use crate::message::description::{AuditDescription, Described, describe_without_
 use crate::message::ops::identity::ClusterCertificateStatus;
 use crate::message::ops::unseal::UnsealStatus;
 use crate::names::{UserName, ZoneName};
-use crate::refusal::{Refusal, RefusalCode};
+use crate::refusal::Refusal;
 use crate::secret::Secret;
 use crate::session::UnixMillis;
 
@@ -121,15 +121,8 @@ impl EngineProblems {
     /// Returns why an engine can't sign, given its reply to [`EngineHealth`]. An engine that is
     /// overloaded, or that only can't make changes, is able to sign.
     pub fn signing_problem(reply: Result<Self, Refusal>) -> Option<Refusal> {
-        use RefusalCode::{AuditUnavailable, CutOff, Sealed, SelfTestFailed, ShuttingDown};
-
         let refusals = reply.map_or_else(|refusal| vec![refusal], |reply| reply.troubles);
-        refusals.into_iter().find(|refusal| {
-            matches!(
-                refusal.code,
-                AuditUnavailable | CutOff | Sealed | SelfTestFailed | ShuttingDown
-            )
-        })
+        refusals.into_iter().find(|refusal| refusal.code.is_engine_unavailable())
     }
 }
 
