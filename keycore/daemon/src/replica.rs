@@ -13,11 +13,13 @@ use mio::net::{TcpListener, UnixStream};
 use mio::{Poll, Waker};
 use rustix::process::Signal;
 
+mod audit_stall;
 mod periodic_tasks;
 mod readiness;
 mod store_files;
 mod warnings;
 
+use audit_stall::AuditStall;
 use periodic_tasks::PeriodicTasks;
 use store_files::StoreFiles;
 
@@ -100,6 +102,7 @@ pub(crate) fn run(config: &Config, index: u16, others_serving: bool) -> Result<(
     engine.record_lifecycle_event(LifecycleEvent::Started, clock.now())?;
     let store = open_store(config, link.as_ref())?;
     let files = StoreFiles::new(&config.store_path());
+    let audit_stall = AuditStall::default();
     let periodic_tasks = PeriodicTasks::start(
         &engine,
         store,
@@ -107,6 +110,7 @@ pub(crate) fn run(config: &Config, index: u16, others_serving: bool) -> Result<(
         backups,
         config.state_dir.clone(),
         clock,
+        audit_stall.clone(),
     )
     .map_err(StartError::system("can't start a thread"))?;
     // A link that unseals as another user needs group access. Its uid is checked on accept.
@@ -143,7 +147,7 @@ pub(crate) fn run(config: &Config, index: u16, others_serving: bool) -> Result<(
         needed,
         unseal_source,
         mounts,
-        supervisor,
+        (supervisor, audit_stall),
     )
     .map_err(StartError::system("can't start a thread"))?;
     if let Some(records) = unverified.take() {

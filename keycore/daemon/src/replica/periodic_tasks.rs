@@ -12,6 +12,7 @@ use keycore_audit::{AuditError, SpaceWarning};
 use keycore_engine::{Engine, LeftBehind, ResealOutcome};
 use keycore_store::Store;
 
+use super::audit_stall::AuditStall;
 use crate::admin_reset_files;
 use crate::backups::BackupDirectory;
 use crate::clock::Clock;
@@ -74,6 +75,7 @@ impl PeriodicTasks {
         backups: Option<BackupDirectory>,
         state_dir: PathBuf,
         clock: Clock,
+        audit_stall: AuditStall,
     ) -> io::Result<Self> {
         let follower_engine = Arc::clone(engine);
         let cleanup_engine = Arc::clone(engine);
@@ -97,7 +99,7 @@ impl PeriodicTasks {
                 delete_expired(&cleanup_engine, clock, stopped);
             })?,
             PeriodicTask::start("recorder", move |stopped| {
-                write_audit_log(&audit_engine, clock, stopped);
+                write_audit_log(&audit_engine, &audit_stall, clock, stopped);
             })?,
             PeriodicTask::start("notary", move |stopped| {
                 write_checkpoints(&checkpoint_engine, checkpoint_link.as_ref(), clock, stopped);
@@ -231,12 +233,18 @@ fn exit_for_restart(engine: &Engine, stopped: &mpsc::Receiver<()>, reason: &str)
     std::process::exit(i32::from(exit::RESTART));
 }
 
-fn write_audit_log(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) {
+fn write_audit_log(
+    engine: &Engine,
+    stall: &AuditStall,
+    clock: Clock,
+    stopped: &mpsc::Receiver<()>,
+) {
     let mut failures = FailureLog::new("audit records wait in memory");
     let mut periods = 0;
     let mut failed_test = None;
     let mut warnings = Vec::new();
     while stopped.recv_timeout(rest_of_period(clock.mono())) == Err(RecvTimeoutError::Timeout) {
+        stall.on_progress();
         if periods == 0 {
             warnings = check_audit_space(engine, &warnings);
         }

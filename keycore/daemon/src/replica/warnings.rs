@@ -1,4 +1,5 @@
-//! Warns of expiring certificates and of missing or damaged files, and logs all warnings.
+//! Warns of expiring certificates, of missing or damaged files and of failing resources, and logs
+//! all warnings.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,8 +12,10 @@ use keycore_engine::Engine;
 use keycore_service::BindMounts;
 use keycore_service::expiry::{self, Expiry};
 use keycore_wire::ClusterState;
-use rustix::fs::Access;
+use rustix::fs::{Access, Mode, OFlags};
+use rustix::io::Errno;
 
+use super::audit_stall::AuditStall;
 use super::store_files::StoreFiles;
 use crate::client_certificates::ClientCertificates;
 use crate::exit;
@@ -33,7 +36,7 @@ pub(super) fn start(
     needed: Vec<PathBuf>,
     unseal_source: Option<UnsealSource>,
     mut mounts: Option<BindMounts>,
-    supervisor: SupervisorSilence,
+    (supervisor, audit_stall): (SupervisorSilence, AuditStall),
 ) -> io::Result<()> {
     let weak = Weak::clone(&engine);
     // A file system can hang, so this thread is separate, and doesn't hold the engine meanwhile.
@@ -67,6 +70,8 @@ pub(super) fn start(
             engine.set_warning("log", keycore_service::log::warning().map(str::to_owned));
             engine.set_warning("mounts", mounts.as_mut().and_then(BindMounts::warning));
             engine.set_warning("supervisor", supervisor.poll().map(str::to_owned));
+            engine.set_warning("audit disk", audit_stall.poll().map(str::to_owned));
+            engine.set_warning("descriptors", descriptor_warning());
             let current = engine.warnings();
             log_changes(&logged, &current);
             logged = current;
@@ -105,6 +110,17 @@ fn file_warning(path: &Path) -> Option<String> {
     let access = if path.is_dir() { Access::READ_OK | Access::WRITE_OK } else { Access::READ_OK };
     let error = rustix::fs::access(path, access).err()?;
     Some(format!("{}: {error}; run `hsm-engine check` before any restart", path.display()))
+}
+
+/// Connected clients notice no shortage of descriptors, and the others only time out.
+fn descriptor_warning() -> Option<String> {
+    // This reads nothing, so neither the sandbox nor a hanging disk affects it.
+    let advice = match rustix::fs::open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
+        Err(Errno::MFILE) => "raise the engine's RLIMIT_NOFILE (systemd: LimitNOFILE)",
+        Err(Errno::NFILE) => "raise the machine's fs.file-max",
+        _ => return None,
+    };
+    Some(format!("no file descriptors are free, so clients can't connect: {advice}"))
 }
 
 fn cluster_warning(engine: &Engine, now: i64) -> Option<String> {

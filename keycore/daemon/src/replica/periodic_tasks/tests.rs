@@ -124,9 +124,16 @@ fn the_audit_log_is_written_while_the_store_is_blocked() {
         Engine::open(store, Box::new(blocked_store), log, secret, options, clock.now()).unwrap();
     let engine = Arc::new(engine);
 
-    let periodic_tasks =
-        PeriodicTasks::start(&engine, Box::new(open()), None, None, "/nonexistent".into(), clock)
-            .unwrap();
+    let periodic_tasks = PeriodicTasks::start(
+        &engine,
+        Box::new(open()),
+        None,
+        None,
+        "/nonexistent".into(),
+        clock,
+        AuditStall::default(),
+    )
+    .unwrap();
     store_blocked.recv_timeout(TIMEOUT).unwrap();
     let mut connection = engine.connect(Peer::Local { uid: 0, gid: 0, pid: 1 });
     let _refused =
