@@ -112,6 +112,18 @@ jobs:
           cargo xtask test --manual --no-capture no_cell_has_more_failures
           cargo xtask test --manual --no-capture a_thousand_waiting_uploads
 
+  one-machine:
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1.95-bookworm
+      # The tests create namespaces and loop devices.
+      options: --init --privileged --shm-size 2g
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/tools
+      - run: "cargo xtask test --manual --no-capture one_machine::"
+
   calibration:
     runs-on: ubuntu-24.04
     container: rust:1.95-bookworm

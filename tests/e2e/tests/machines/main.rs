@@ -12,6 +12,7 @@ mod lifecycle;
 mod logins;
 mod loopback;
 mod members;
+mod one_machine;
 mod operators;
 mod outages;
 mod page;
