@@ -106,6 +106,10 @@ groups:
         expr: hsm_proxy_config_behind + hsm_proxy_stale_certificates > 0
         labels: {severity: warning}
         annotations: {summary: A changed file is not in use. Run hsm-proxy check.}
+      - alert: UpgradeFailed
+        expr: hsm_proxy_findings{kind="upgrade-failed"} > 0
+        labels: {severity: warning}
+        annotations: {summary: The previous program still runs. See the proxy's log.}
       - alert: ChainIncomplete
         expr: hsm_proxy_findings{kind="no-intermediates"} > 0
         labels: {severity: warning}

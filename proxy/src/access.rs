@@ -10,7 +10,9 @@ mod password_file;
 mod queue;
 mod sha_crypt;
 
+use std::fmt::Display;
 use std::net::IpAddr;
+use std::path::Path;
 use std::sync::Arc;
 
 use http::{HeaderMap, Uri};
@@ -34,7 +36,7 @@ pub(crate) struct AccessControl {
     exempt: Vec<Network>,
     pub(crate) basic_auth: Option<BasicAuth>,
     pub(crate) forward_auth: Option<ForwardAuth>,
-    /// Whether it admits by address, although that may be a load balancer's. Then it admits nobody.
+    /// Whether it checks an address that may be a load balancer's. Then it admits nobody.
     lacks_address: bool,
 }
 
@@ -70,11 +72,16 @@ impl AccessControl {
         files: &FileLoader<'_>,
     ) -> Option<Box<Self>> {
         let rules = settings.restrictions().access;
+        let refuse = |path: &Path, error: &dyn Display| {
+            let answer = match settings.stream {
+                Some(_) => "the stream refuses clients",
+                None => "where it applies, the site answers 503",
+            };
+            let reason = format!("{error}; {answer} until {} is repaired", path.display());
+            files.fail(Effect::SomeRefused, &reason);
+        };
         let basic_auth = rules.password_file.map(|path| BasicAuth {
-            file: passwords
-                .load(&path, files)
-                .inspect_err(|error| files.fail(Effect::SomeRefused, error))
-                .ok(),
+            file: passwords.load(&path, files).inspect_err(|error| refuse(&path, error)).ok(),
             realm: settings.basic_auth_realm.clone().unwrap_or_default(),
         });
         let forward_auth = rules.service.map(|service| ForwardAuth {
@@ -83,7 +90,7 @@ impl AccessControl {
             copied_headers: settings.forward_auth_headers.clone(),
             redirect: settings.forward_auth_redirect.clone(),
         });
-        let addresses = rules.addresses.map(|filter| Addresses::load(filter, files));
+        let addresses = rules.addresses.map(|filter| Addresses::load(filter, files, &refuse));
         let exempt = rules.exempt;
         let has_checks = addresses.is_some() || basic_auth.is_some() || forward_auth.is_some();
         has_checks.then(|| {
@@ -91,11 +98,16 @@ impl AccessControl {
         })
     }
 
+    /// Whether the verdict depends on the client's address.
+    pub(crate) fn uses_addresses(&self) -> bool {
+        self.addresses.is_some() || !self.exempt.is_empty()
+    }
+
     /// Makes sure that no client is admitted by its address, because some load balancers are not
-    /// known. Their own addresses may be in an internal network.
+    /// known. Their own addresses may be in an internal network, and are in no deny list.
     pub(crate) fn distrust_addresses(&mut self) {
         self.exempt.clear();
-        self.lacks_address = self.addresses.as_ref().is_some_and(|it| !it.admits_others());
+        self.lacks_address = self.addresses.is_some();
     }
 
     /// Returns the checks of a route that is selected by addresses that can't be trusted.

@@ -1,8 +1,9 @@
 //! Loads the files that a configuration names, so that each affects only what uses it.
 //!
-//! A file that can't be read or parsed keeps its last good version. If there is none, the caller
-//! substitutes something that fails closed. Either way, the problem is reported for the site or
-//! upstream that is being built.
+//! Without a usable file, the caller substitutes something that fails closed. Only a site or
+//! upstream that a reload keeps as it was gets the file's last good version instead, because that
+//! version was written for those settings. Either way, the problem is reported for the *owner*: the
+//! site or upstream that is being built.
 
 use std::any::{Any, TypeId};
 use std::cell::RefCell;
@@ -15,13 +16,17 @@ use std::sync::Arc;
 use crate::config::{Config, Document};
 use crate::file_io;
 
-pub(crate) const LAST_GOOD_NOTE: &str = "its last good version is used until the proxy restarts";
+const LAST_GOOD_NOTE: &str = "its last good version is used until the proxy restarts";
+
+/// The owners that are kept as they were, each with the files that it has had to do without.
+pub(crate) type KeptOwners = HashMap<Box<str>, Vec<PathBuf>>;
 
 /// Loads the files of one configuration, each only once.
 #[derive(Default)]
 pub(crate) struct FileLoader<'a> {
     previous: Option<&'a LoadedFiles>,
     document: Option<&'a Document>,
+    owner: RefCell<Option<Box<str>>>,
     loaded: RefCell<LoadedFiles>,
     problems: RefCell<Vec<FileProblem>>,
     /// The same problems, to skip duplicates.
@@ -34,8 +39,39 @@ pub(crate) struct LoadedFiles {
     /// By path and type, because one file may have several uses.
     versions: HashMap<(PathBuf, TypeId), Version>,
     read_errors: HashMap<PathBuf, io::Error>,
-    /// The files that have no version that works, each with the reason.
-    unusable: HashMap<PathBuf, String>,
+    /// The files that each owner has to do without.
+    unusable: HashMap<Box<str>, Vec<Unusable>>,
+    kept: KeptOwners,
+}
+
+/// A file or directory that its owner has to do without.
+#[derive(Debug, Clone)]
+pub(crate) struct Unusable {
+    pub(crate) path: PathBuf,
+    /// The path and the cause.
+    pub(crate) reason: String,
+    pub(crate) flaw: Flaw,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Flaw {
+    /// It can't be loaded, so the requests that depend on it are refused.
+    Unloadable,
+    /// It is used as it is, but no request succeeds: a list without entries, or a missing root.
+    ServesNobody,
+    /// It can't be loaded, but every request is served without it.
+    Dispensable,
+}
+
+/// The purpose of a file, which decides who gets its last good version.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// Requests depend on it. Only for kept owners.
+    Required,
+    /// Like error pages. Only for kept owners.
+    Optional,
+    /// It belongs to a certificate or to the system, and not to the settings. For all owners.
+    Independent,
 }
 
 /// The last good version of a file.
@@ -61,6 +97,8 @@ pub(crate) struct FileProblem {
 pub(crate) enum Effect {
     /// The last good version, or a default, is used instead.
     Substituted,
+    /// Only the requests for files that may not exist yet fail.
+    NothingToServe,
     /// The clients or requests that need the file are refused.
     SomeRefused,
     /// All handshakes of the site fail.
@@ -70,6 +108,38 @@ pub(crate) enum Effect {
 impl<'a> FileLoader<'a> {
     pub(crate) fn new(previous: Option<&'a LoadedFiles>) -> Self {
         Self { previous, ..Self::default() }
+    }
+
+    /// Lets the `kept` owners use last good versions. What `first_pass` has read is not read again,
+    /// so that a file can't become unusable after the decision.
+    pub(crate) fn keeping(self, kept: KeptOwners, first_pass: &LoadedFiles) -> Self {
+        let errors = first_pass.read_errors.iter();
+        let loaded = LoadedFiles {
+            versions: first_pass.versions.clone(),
+            read_errors: errors.map(|(path, error)| (path.clone(), copy(error))).collect(),
+            unusable: HashMap::new(),
+            kept,
+        };
+        Self { loaded: RefCell::new(loaded), ..self }
+    }
+
+    /// Returns a loader that gives each owner the same versions as in `files`.
+    pub(crate) fn repeating(files: &'a LoadedFiles) -> Self {
+        Self::new(Some(files)).keeping(files.kept.clone(), files)
+    }
+
+    /// Sets the owner of the files that are loaded next.
+    pub(crate) fn set_owner(&self, owner: Option<&str>) {
+        self.owner.replace(owner.map(Box::from));
+    }
+
+    /// Whether the owner is kept, and has had a version of this file.
+    pub(crate) fn may_reuse(&self, path: &Path) -> bool {
+        let Some(owner) = &*self.owner.borrow() else { return false };
+        match self.loaded.borrow().kept.get(owner) {
+            Some(lacked) => !lacked.iter().any(|it| it == path),
+            None => false,
+        }
     }
 
     /// Adds the files of the controller's document, if `config` has one.
@@ -94,39 +164,55 @@ impl<'a> FileLoader<'a> {
         parse(Ok(pem.into())).inspect(|content| self.keep(path, content.clone(), None))
     }
 
-    /// Reads and parses a file. If that fails, reports it and returns the last good version.
+    /// Reads and parses a file on which requests depend.
     ///
     /// # Errors
     ///
-    /// That of `parse`, if there is no good version. The caller must [report](Self::fail) it.
+    /// That of `parse`, unless a last good version stands in. The caller must [report](Self::fail)
+    /// it.
     pub(crate) fn load<R: Send + 'static, T: Clone + Send + Sync + 'static, E: Display>(
         &self,
         path: &Path,
         read: impl FnOnce(&Path) -> io::Result<R> + Send + 'static,
         parse: impl FnOnce(io::Result<R>) -> Result<T, E>,
     ) -> Result<T, E> {
+        self.load_as(Role::Required, path, read, parse)
+    }
+
+    /// Like [`Self::load`], for a file with any role.
+    pub(crate) fn load_as<R: Send + 'static, T: Clone + Send + Sync + 'static, E: Display>(
+        &self,
+        role: Role,
+        path: &Path,
+        read: impl FnOnce(&Path) -> io::Result<R> + Send + 'static,
+        parse: impl FnOnce(io::Result<R>) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let may_reuse = role == Role::Independent || self.may_reuse(path);
         let known = self.loaded.borrow().get::<T>(path);
         let (content, rejected) = match known {
-            Some(known) => known,
-            None => match parse(self.read(path, read)) {
-                Ok(content) => (content, None),
-                Err(error) => match self.previous(path) {
-                    Some(content) => {
-                        let note = format!("{error}; {LAST_GOOD_NOTE}");
-                        (content, Some(note.into()))
+            Some((content, rejected)) if rejected.is_none() || may_reuse => (content, rejected),
+            _ => match (parse(self.read(path, read)), self.previous(path)) {
+                (Ok(content), _) => (content, None),
+                (Err(error), Some(content)) if may_reuse => {
+                    (content, Some(error.to_string().into()))
+                }
+                (Err(error), _) => {
+                    match role {
+                        Role::Required => self.record(path, &error, Flaw::Unloadable),
+                        Role::Optional => self.record(path, &error, Flaw::Dispensable),
+                        Role::Independent => {}
                     }
-                    None => {
-                        self.loaded
-                            .borrow_mut()
-                            .unusable
-                            .insert(path.to_owned(), error.to_string());
-                        return Err(error);
-                    }
-                },
+                    return Err(error);
+                }
             },
         };
-        if let Some(reason) = &rejected {
-            self.fail(Effect::Substituted, reason);
+        match &rejected {
+            Some(reason) if role == Role::Required => {
+                let note = format!("{reason}; clients are served as before: {LAST_GOOD_NOTE}");
+                self.fail(Effect::Substituted, &note);
+            }
+            Some(reason) => self.warn(Effect::Substituted, &format!("{reason}; {LAST_GOOD_NOTE}")),
+            None => {}
         }
         self.keep(path, content.clone(), rejected);
         Ok(content)
@@ -143,7 +229,6 @@ impl<'a> FileLoader<'a> {
         path: &Path,
         operation: impl FnOnce(&Path) -> io::Result<R> + Send + 'static,
     ) -> io::Result<R> {
-        let copy = |error: &io::Error| io::Error::new(error.kind(), error.to_string());
         if let Some(error) = self.loaded.borrow().read_errors.get(path) {
             return Err(copy(error));
         }
@@ -169,10 +254,20 @@ impl<'a> FileLoader<'a> {
         self.report(FileProblem { effect, reason: reason.to_string().into(), is_error: false });
     }
 
-    /// Reports a file or directory with which no request succeeds, although that may be intended.
+    /// Reports a list with which no request succeeds, although that may be intended.
     pub(crate) fn serves_nobody(&self, path: &Path, reason: &dyn Display) {
-        self.loaded.borrow_mut().unusable.insert(path.to_owned(), reason.to_string());
+        self.record(path, reason, Flaw::ServesNobody);
         self.warn(Effect::SomeRefused, reason);
+    }
+
+    /// Records that the owner has to do without a file. The caller must also report it.
+    pub(crate) fn record(&self, path: &Path, reason: &dyn Display, flaw: Flaw) {
+        let Some(owner) = self.owner.borrow().clone() else { return };
+        let mut loaded = self.loaded.borrow_mut();
+        let all = loaded.unusable.entry(owner).or_default();
+        if !all.iter().any(|it| it.path == path && it.flaw == flaw) {
+            all.push(Unusable { path: path.to_owned(), reason: reason.to_string(), flaw });
+        }
     }
 
     fn report(&self, problem: FileProblem) {
@@ -198,15 +293,14 @@ impl LoadedFiles {
         Some((version.content.downcast_ref::<T>()?.clone(), version.rejected.clone()))
     }
 
-    /// Returns the reason if a file has no version that works.
-    pub(crate) fn unusable(&self, path: &Path) -> Option<&str> {
-        self.unusable.get(path).map(String::as_str)
+    /// Returns the files that a site or upstream has to do without.
+    pub(crate) fn unusable(&self, owner: &str) -> &[Unusable] {
+        self.unusable.get(owner).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the reason if a file's last good version is used in its place. Examines all files.
-    pub(crate) fn rejected(&self, path: &Path) -> Option<&str> {
-        let mut versions = self.versions.iter().filter(|((other, _), _)| other == path);
-        versions.find_map(|(_, version)| version.rejected.as_deref())
+    /// Returns each such file with its owner.
+    pub(crate) fn all_unusable(&self) -> impl Iterator<Item = (&str, &Unusable)> {
+        self.unusable.iter().flat_map(|(owner, all)| all.iter().map(move |it| (&**owner, it)))
     }
 
     /// Whether a file has become readable after an error that ends without a change to the file,
@@ -214,6 +308,13 @@ impl LoadedFiles {
     pub(crate) fn has_recovered(&self) -> bool {
         let mut transient = self.read_errors.iter().filter(|(_, error)| is_transient(error));
         transient.any(|(path, _)| file_io::call(path, file_io::probe).is_ok())
+    }
+}
+
+fn copy(error: &io::Error) -> io::Error {
+    match error.raw_os_error() {
+        Some(code) => io::Error::from_raw_os_error(code),
+        None => io::Error::new(error.kind(), error.to_string()),
     }
 }
 

@@ -39,7 +39,7 @@ use root::IoMode;
 
 use crate::config::{Coding, Config, Destination, Fallback, SiteSettings, Template};
 use crate::file_io;
-use crate::file_loader::FileLoader;
+use crate::file_loader::{Effect, FileLoader, Flaw};
 use crate::http::policy::HttpPolicy;
 use crate::http::{captures, compression, headers, path, respond};
 use crate::throttle::Throttle;
@@ -122,9 +122,17 @@ impl FoundFile {
     }
 }
 
+/// The table that names a root.
+#[derive(Clone, Copy)]
+pub(crate) enum RootOwner {
+    Site,
+    /// A route's root may be created later, like that of uploads or of certbot's challenges.
+    Route,
+}
+
 impl FileServer {
     pub(crate) fn new(
-        root: &Path,
+        (root, owner): (&Path, RootOwner),
         settings: &SiteSettings,
         upstreams: &ServerGroups,
         files: &FileLoader<'_>,
@@ -136,7 +144,16 @@ impl FileServer {
             if error.kind() != io::ErrorKind::NotFound
                 || fallback.and_then(Fallback::upstream).is_none()
             {
-                files.serves_nobody(root, &root_warning(root, &error));
+                let reason = root_warning(root, &error);
+                files.record(root, &reason, Flaw::ServesNobody);
+                match owner {
+                    RootOwner::Site => {
+                        let note =
+                            format!("the site serves no file until {} is repaired", root.display());
+                        files.fail(Effect::SomeRefused, &format_args!("{reason}; {note}"));
+                    }
+                    RootOwner::Route => files.warn(Effect::NothingToServe, &reason),
+                }
             }
             error.kind() == io::ErrorKind::TimedOut
         });

@@ -62,6 +62,7 @@ labels! {
         RenewalFailing = "renewal-failing",
         KeyEnds = "key-ends",
         ExpiresSoon = "expires-soon",
+        UpgradeFailed = "upgrade-failed",
     }
 }
 
@@ -108,7 +109,9 @@ impl Kind {
             Self::Expired | Self::ExpiresSoon => "renew it",
             Self::NotYetValid => "check this machine's clock, or install a current certificate",
             Self::OtherName => "install a certificate for all of the site's hosts",
-            Self::UnusableFile | Self::StaleFile => "fix the file or its permissions",
+            Self::UnusableFile | Self::StaleFile => {
+                "correct the path, or fix the file or its permissions"
+            }
             Self::UpstreamDown => "repair at least one of its servers, or stop draining one",
             Self::Store => "run `hsm-engine store status` on the engine's machine",
             Self::Device => "check the device, and the log of its hsm-device-link",
@@ -135,6 +138,7 @@ impl Kind {
             }
             Self::RequestsFailing => "see the logs of the application and the proxy",
             Self::RenewalFailing => "fix the cause, then run `hsm-proxy renew` for the site",
+            Self::UpgradeFailed => "fix the cause, which the log has, and send SIGUSR2 again",
             Self::KeyEnds => "get a certificate for the new key before that",
         }
     }

@@ -2,6 +2,7 @@
 
 mod certificates;
 mod hold_back;
+mod inventory;
 mod shared_resources;
 mod start_error;
 
@@ -12,8 +13,9 @@ use std::sync::Arc;
 
 use time::OffsetDateTime;
 
-pub(crate) use hold_back::{Held, Reloaded};
-pub(crate) use shared_resources::{Required, SharedResources, StartErrors};
+pub(crate) use hold_back::{Held, Rehearsal, Reloaded};
+pub(crate) use inventory::Inventory;
+pub(crate) use shared_resources::{HANDSHAKES_FAIL, Required, SharedResources, StartErrors};
 pub use start_error::StartError;
 
 use crate::acme::AcmePlan;

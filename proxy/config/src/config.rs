@@ -4,6 +4,7 @@
 mod access;
 mod acme;
 mod certificate;
+mod change;
 mod coding;
 mod control;
 mod cookies;
@@ -73,6 +74,7 @@ pub use acme::{
     InvalidAcmeUrl, InvalidNameServer, NameServer, SiteAcmeSettings, TsigAlgorithm, TsigHash,
 };
 pub use certificate::CertificateSource;
+pub use change::Change;
 pub use coding::Coding;
 pub use control::ControlSettings;
 pub use control::Document;
@@ -209,6 +211,10 @@ pub struct Config {
     /// The included files that were not empty.
     #[serde(skip)]
     pub included_files: Vec<PathBuf>,
+    /// The entries of `include` that match no such file.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub empty_includes: Vec<Include>,
     /// The private files that were named before `hsm-proxy dev` replaced settings.
     #[serde(skip)]
     #[doc(hidden)]
@@ -255,7 +261,7 @@ impl Config {
             config.default_access_keys = defaults.access_keys();
             config.default_settings = Some(Box::new(defaults.settings()));
         }
-        let mut sources = include::read(&config.include, &main)?;
+        let mut sources = include::read(&mut config, &main)?;
         for source in sources.iter().filter(|source| !source.text.is_empty()) {
             let mut part = include::parse(source)?;
             if let Some(defaults) = &defaults {
@@ -313,11 +319,15 @@ impl Config {
         Self::from_sources(Source::read(path)?, None)
     }
 
-    /// Whether an `accept-forwarded-file` has no good version, so that the address of a client may
-    /// be that of its load balancer.
+    /// Like [`Self::load`], as if the file had this text.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Self::load`].
     #[doc(hidden)]
-    pub fn lacks_load_balancers(&self) -> bool {
-        self.forwarded_files.iter().any(|file| file.networks.is_empty())
+    pub fn load_text(path: &Path, text: &str) -> Result<Self, ConfigError> {
+        let source = Source { path: Some(path.to_owned()), text: text.to_owned().into() };
+        Self::from_sources(source, None)
     }
 
     /// Returns the limits with trusted load balancers added to the exempt networks, since their
@@ -333,7 +343,10 @@ impl Config {
     /// `check` and logged at each start and reload.
     #[doc(hidden)]
     pub fn warnings(&self) -> Vec<String> {
-        warnings::warnings(self)
+        let mut all = warnings::warnings(self);
+        let empty = self.empty_includes.iter();
+        all.extend(empty.map(|it| format!("include: \"{it}\" matches no file with content")));
+        all
     }
 
     /// Whether a setting names this variable, which must not be `$uri` or a capture.

@@ -1,6 +1,7 @@
 //! `allow` and `deny`, with the networks of their files.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -27,12 +28,16 @@ pub(crate) struct Addresses {
 struct Denied(Arc<NetworkList>);
 
 impl Addresses {
-    /// Loads the files of `filter`, and reports the unusable ones to `files`.
-    pub(super) fn load(filter: AddressFilter, files: &FileLoader<'_>) -> Self {
+    /// Loads the files of `filter`, and passes each unusable one to `refuse`.
+    pub(super) fn load(
+        filter: AddressFilter,
+        files: &FileLoader<'_>,
+        refuse: &dyn Fn(&Path, &dyn Display),
+    ) -> Self {
         let allowed = filter.allow_files.iter().filter_map(|path| {
             let parse = |text: &str| NetworkList::parse(text, "allow").map(Arc::new);
             let list = load("allow-file", path, files, parse);
-            let list = list.inspect_err(|error| files.fail(Effect::SomeRefused, error)).ok()?;
+            let list = list.inspect_err(|error| refuse(path, error)).ok()?;
             let no_networks = format_args!("allow-file: {} has no networks", path.display());
             if list.is_blank {
                 files.serves_nobody(path, &no_networks);
@@ -42,17 +47,9 @@ impl Addresses {
             Some((path.clone(), list))
         });
         let denied = filter.deny_files.iter().filter_map(|path| {
-            let list = match load("deny-file", path, files, parse_denied) {
-                Ok(Denied(list)) => list,
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                    files.fail(Effect::Substituted, &format_args!("{error}; it denies nobody"));
-                    Arc::new(NetworkList::parse("", "deny").ok()?)
-                }
-                Err(error) => {
-                    files.fail(Effect::SomeRefused, &error);
-                    return None;
-                }
-            };
+            let parse = |text: &str| NetworkList::parse(text, "deny").map(Arc::new).map(Denied);
+            let list = load("deny-file", path, files, parse);
+            let Denied(list) = list.inspect_err(|error| refuse(path, error)).ok()?;
             Some((path.clone(), list))
         });
         Self { allowed: allowed.collect(), denied: denied.collect(), filter }
@@ -65,12 +62,6 @@ impl Addresses {
         // Any client might be in a `deny-file` that has never been usable.
         self.denied.len() == self.filter.deny_files.len()
             && self.filter.allows(address, longest(&self.allowed), longest(&self.denied))
-    }
-
-    /// Whether a client is admitted unless it is denied.
-    pub(super) fn admits_others(&self) -> bool {
-        // An address for documentation (RFC 5737), which no inline list should single out.
-        self.filter.allows([203, 0, 113, 255].into(), None, None)
     }
 
     /// Returns the error for a client that is not allowed.
@@ -99,7 +90,9 @@ impl Addresses {
 /// Returns warnings about entries that have no effect because of a file's content.
 pub(crate) fn address_warnings(config: &Config, files: &FileLoader<'_>) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
-    for addresses in config.address_filters().map(|filter| Addresses::load(filter, files)) {
+    for filter in config.address_filters() {
+        // The sites report their unusable files.
+        let addresses = Addresses::load(filter, files, &|_, _| {});
         for (key, path, list) in addresses.lists() {
             let Some(line) = list.hidden_entry else { continue };
             warnings.insert(format!(
@@ -108,6 +101,10 @@ pub(crate) fn address_warnings(config: &Config, files: &FileLoader<'_>) -> BTree
             ));
         }
         for (path, list) in &addresses.denied {
+            if list.is_blank {
+                warnings
+                    .insert(format!("deny-file: {} is empty: it denies nobody", path.display()));
+            }
             for network in addresses.filter.allowed().filter(|it| list.networks.lists(it)) {
                 warnings.insert(format!(
                     "allow: {network} is refused, because the deny-file {} lists it too: allow \
@@ -134,15 +131,4 @@ fn load<T: Clone + Send + Sync + 'static>(
         })
     };
     files.load(path, |path| keycore_files::read(path, MAX_FILE_SIZE), parse)
-}
-
-/// Rejects an empty file, which is what a failed download leaves.
-fn parse_denied(text: &str) -> io::Result<Denied> {
-    if text.trim().is_empty() {
-        return Err(io::Error::new(
-            io::ErrorKind::UnexpectedEof,
-            "it is empty (to deny nobody, write a comment like `# none`)",
-        ));
-    }
-    NetworkList::parse(text, "deny").map(Arc::new).map(Denied)
 }

@@ -1,7 +1,7 @@
 //! Requests a renewal from the running proxy, and reads its outcome.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -106,6 +106,14 @@ impl Request {
         write_request(&files, &id)?;
         let start_timeout = START_TIMEOUT + file_poll_interval(config.sites.len());
         Ok(Self { target: Target::Files { files, id }, start_timeout })
+    }
+
+    /// Returns the file that gets the certificate, unless that is stored in the cluster.
+    pub(crate) fn certificate_file(&self) -> Option<&Path> {
+        match &self.target {
+            Target::Files { files, .. } => Some(&files.certificate),
+            Target::Cluster { .. } => None,
+        }
     }
 
     /// Whether a proxy is busy with an earlier order of the site.

@@ -169,10 +169,7 @@ impl Monitor {
         all.extend(metrics.control.findings());
         all.extend(generation.access_logs().iter().filter_map(|log| log.finding()));
         all.extend(generation.findings.iter().take(MAX_PER_SOURCE).cloned());
-        all.extend(metrics.reloads.is_behind().then(|| {
-            let cause = "the last reload failed, or some settings need a restart";
-            Finding::warning(Kind::ConfigBehind, "configuration", cause)
-        }));
+        all.extend(metrics.reloads.findings());
         all
     }
 

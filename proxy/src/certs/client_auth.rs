@@ -34,9 +34,6 @@ use verifier::Verifier;
 
 pub(crate) use revocation::ListError;
 
-/// A name in `client-names` that matches no certificate, because an empty list admits every name.
-pub(crate) const NOBODY: &str = "\0";
-
 /// The digest of [`ClientCertificates::refuse_all`].
 const REFUSE_ALL_DIGEST: [u8; 32] = [0xff; 32];
 
@@ -109,7 +106,10 @@ impl ClientCertificates {
         });
         let role = format!("the client CA in {}", anchors.display());
         let path = anchors;
-        let anchors = Anchors::load(path, files)?;
+        let anchors = Anchors::load(path, files);
+        // A reload needs to know all unusable files, not only the first.
+        let crl_files: Vec<_> = lists.iter().map(|path| CrlFile::load(path, files)).collect();
+        let anchors = anchors?;
         if is_cnsa2 {
             if !anchors.certificates.iter().any(cnsa2::has_allowed_key) {
                 let reason = "tls.preset = \"cnsa2\" needs a client-ca with an ML-DSA-87 key";
@@ -129,8 +129,8 @@ impl ClientCertificates {
             let mut parsed: Vec<_> = anchors.certificates.iter().flat_map(parse).collect();
             let mut crls = Vec::new();
             let mut revoked = HashSet::<Vec<u8>>::new();
-            for path in lists {
-                let file = CrlFile::load(path, files)?;
+            for file in crl_files {
+                let file = file?;
                 file.lists.iter().for_each(|list| hash_field(&mut digest, &list.der));
                 crls.extend(file.lists.iter().cloned());
                 for list in file.lists.iter().chain(&file.lost) {

@@ -132,7 +132,7 @@ impl Problem {
             Self::File(file) => match file.effect {
                 Effect::AllRefused => 4,
                 Effect::SomeRefused => 3,
-                Effect::Substituted => 0,
+                Effect::Substituted | Effect::NothingToServe => 0,
             },
             Self::Stale { .. }
             | Self::NoIntermediates(_)

@@ -1,6 +1,7 @@
 //! Remembers the served chains and the operator's acceptances in `served` below `acme.state-dir`,
 //! so that a restart does not bring in a refused replacement.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -107,6 +108,24 @@ impl History {
             let thread = thread::Builder::new().name("prune".to_owned());
             let _is_retried_later = thread.spawn(move || prune(&directory, SystemTime::now()));
         }
+    }
+
+    /// Stores the names that the proxy of the file `config` has now, and forgets those that it no
+    /// longer has. They may have been removed while it was stopped.
+    pub(crate) fn retain(&self, config: &Path, names: BTreeSet<String>) {
+        if self.is_read_only {
+            return;
+        }
+        // Several proxies may share the directory.
+        let list = format!("{}.names", fingerprint(config.as_os_str().as_encoded_bytes()));
+        let _is_retried_at_the_next_reload = self.call(move |directory| {
+            let list = directory.join(list);
+            let before = keycore_files::read_to_string(&list, keycore_files::MAX_CONFIG_FILE);
+            for name in before.unwrap_or_default().lines().filter(|it| !names.contains(*it)) {
+                let _may_be_missing = fs::remove_file(directory.join(file_name(name)));
+            }
+            write(&list, &names.into_iter().map(|name| name + "\n").collect::<String>())
+        });
     }
 
     pub(crate) fn forget(&self, name: &str) {

@@ -22,7 +22,7 @@ use crate::certs::health::{Defects, Problem};
 use crate::certs::selection::Certificates;
 use crate::config::SiteSettings;
 use crate::file_io;
-use crate::file_loader::FileLoader;
+use crate::file_loader::{FileLoader, Role};
 use der::{Malformed, Reader, tag};
 
 /// How far the responder's clock may be ahead of this machine's.
@@ -183,8 +183,9 @@ impl Staple {
         let mut all_stapled = true;
         let mut responses = Vec::new();
         for path in &site.ocsp {
-            let response =
-                files.load(path, read, |der| OcspResponse::parse(path, der).map(Arc::new));
+            let response = files.load_as(Role::Independent, path, read, |der| {
+                OcspResponse::parse(path, der).map(Arc::new)
+            });
             let stapled = response.as_ref().map_err(|_| None).and_then(|response| {
                 let valid_until = |key: &CertifiedKey| response.valid_until(&key.cert, path, now);
                 certificates.staple(

@@ -94,9 +94,9 @@ pub(super) fn run(options: &Options) -> Result<ExitCode, Box<dyn Error>> {
             listing.errors.push(format!("{}: {}", finding.subject, finding.cause));
         }
     }
-    // The listing lacks the sites that are kept for a mistyped `include`, whose keys are in use.
-    for finding in admin_client::findings(&config, Kind::StaleFile) {
-        if finding.subject == "include" {
+    // The listing lacks the sites of an edit that was rejected, whose keys are in use.
+    if !config.empty_includes.is_empty() {
+        for finding in admin_client::findings(&config, Kind::ConfigBehind) {
             listing.errors.push(format!("some served sites are not listed: {}", finding.cause));
         }
     }

@@ -9,6 +9,7 @@ mod environment;
 mod expiry;
 mod outcome;
 mod ports;
+mod rehearsal;
 mod report;
 mod running;
 mod start;
@@ -29,9 +30,9 @@ use crate::certs::health::{
 };
 use crate::certs::ocsp;
 use crate::config::{Config, HostPattern, SiteSettings, UpstreamSettings};
-use crate::file_loader::FileLoader;
+use crate::file_loader::{FileLoader, Flaw};
 use crate::finding::{Finding, Kind};
-use crate::generation::{StartError, StartErrors};
+use crate::generation::{HANDSHAKES_FAIL, StartError, StartErrors};
 use crate::observe::traces::Exporter;
 use crate::signing::Side;
 use crate::signing::engine_keys::EngineKeys;
@@ -58,18 +59,20 @@ const NO_SITES: &str = "no [[site]] is configured: every client will be refused"
 /// to the ACME CA, runs the health checks, tests the DNS-01 settings and the CAA records, and
 /// checks file permissions. The findings of a proxy that runs at `admin-listen` become warnings.
 pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTime) -> Report {
-    check_all(config, file, keys, now).to_report()
+    check_all(config, file, None, keys, now).to_report()
 }
 
-/// Like [`check`], but returns the findings.
+/// Like [`check`], but returns the findings. `draft` is the text of `file`, if this user can't
+/// read it.
 pub(crate) fn check_all(
     config: &Config,
     file: &Path,
+    draft: Option<&str>,
     keys: &EngineKeys,
     now: OffsetDateTime,
 ) -> Outcome {
     let mut outcome = Outcome::default();
-    let StartErrors { mut fatal, files: mut unusable } = start::load_errors(config, keys);
+    let StartErrors { mut fatal, files: mut unusable, loaded } = start::load_errors(config, keys);
     if file_io::is_any_hanging() {
         // The other checks have no timeouts.
         let skipped = unusable_file("a file does not respond, so the other checks were skipped");
@@ -95,25 +98,33 @@ pub(crate) fn check_all(
         }
         _ => {}
     }
-    let reported: HashSet<_> =
-        outcome.entries().filter(|it| it.is_error).map(|it| &it.message).collect();
+    let errors = outcome.entries().filter(|it| it.is_error);
+    let reported: HashSet<_> = errors
+        .map(|it| it.message.trim_end_matches(HANDSHAKES_FAIL).trim_end_matches("; "))
+        .collect();
     let is_unreported = |error: &StartError| {
         let mut causes = successors(Some::<&dyn Error>(error), |&it| it.source());
-        !causes.any(|cause| reported.contains(&cause.to_string()))
+        !causes.any(|cause| reported.contains(&*cause.to_string()))
     };
     fatal.retain(is_unreported);
     unusable.retain(is_unreported);
     let (errors, warnings): (Vec<_>, _) =
         start::check(config, file).entries.into_iter().partition(|it| it.is_error);
     outcome.fail("start", fatal.iter().map(cant_start).chain(errors));
-    outcome.fail("files", unusable.iter().map(unusable_file));
+    outcome.fail("files", unusable.iter().map(file_error));
     outcome.warn(Rule::Advice, CONFIGURATION, config.serves_nothing().then(|| NO_SITES.to_owned()));
     outcome.warnings.extend(warnings);
+    for (site, file) in loaded.all_unusable().filter(|it| it.1.flaw == Flaw::Dispensable) {
+        let message =
+            format!("site {site}: error-pages: {}; the built-in pages are used", file.reason);
+        outcome.warn(Kind::StaleFile, site, [message]);
+    }
     add_environment(config, file, keys, of_engines, &mut outcome);
     add_acme(config, keys, &mut outcome);
     outcome.warnings.extend(check_syntax(config).warnings);
     let mut seen = HashSet::new();
     outcome.warnings.retain(|it| seen.insert(it.message.clone()));
+    rehearsal::add_held_edits(config, draft, &loaded, &mut outcome);
     running::add_findings(config, &mut outcome);
     outcome
 }
@@ -192,6 +203,15 @@ fn add_acme(config: &Config, keys: &EngineKeys, outcome: &mut Outcome) {
     }
 }
 
+/// Adds the warning that the configuration was read before the change of user.
+pub(crate) fn note_unreadable_draft(outcome: &mut Outcome, file: &Path) {
+    let message = format!(
+        "the user of --as can't read {}; the proxy needs to read the installed file",
+        file.display()
+    );
+    outcome.warn(Rule::Advice, CONFIGURATION, [message]);
+}
+
 /// Removes the warning about files that only root may read, for a proxy that runs as this user.
 pub(crate) fn accept_own_user(outcome: &mut Outcome, config: &Config, file: &Path) {
     let about_root = environment::root_only_files(config, file);
@@ -208,16 +228,17 @@ pub(crate) fn check_syntax(config: &Config) -> Outcome {
     Outcome { warnings: config.warnings().into_iter().map(entry).collect(), ..Outcome::default() }
 }
 
-/// Checks that the running proxy could apply all of the configuration. Contacts nobody.
-pub(crate) fn check_reload(config: &Config, keys: &EngineKeys) -> Outcome {
+/// Checks that the running proxy could apply all of the configuration. Contacts only that.
+pub(crate) fn check_reload(config: &Config, draft: Option<&str>, keys: &EngineKeys) -> Outcome {
     let mut report = Section::new(CONFIGURATION);
-    let StartErrors { fatal, files } = start::load_errors(config, keys);
-    report.entries.extend(fatal.iter().map(cant_start).chain(files.iter().map(unusable_file)));
+    let StartErrors { fatal, files, loaded } = start::load_errors(config, keys);
+    report.entries.extend(fatal.iter().map(cant_start).chain(files.iter().map(file_error)));
     report.entries.extend(config.serves_nothing().then_some(NO_SITES).map(cant_start));
     report.entries.extend(control::conflict(config).map(cant_start));
     start::addresses(config, start::Occasion::Reload, &mut report);
     let mut outcome = Outcome::default();
     outcome.fail("reload", report.entries.into_iter().filter(|it| it.is_error));
+    rehearsal::add_held_edits(config, draft, &loaded, &mut outcome);
     outcome
 }
 
@@ -227,6 +248,18 @@ fn cant_start(error: impl std::fmt::Display) -> Entry {
 
 fn unusable_file(error: impl std::fmt::Display) -> Entry {
     Entry::error(Kind::UnusableFile, CONFIGURATION, error)
+}
+
+/// Describes the error of a file, and what clients get after a start.
+fn file_error(error: &StartError) -> Entry {
+    let (site, message) = match error {
+        StartError::Site { site, .. } => (site, error.to_string()),
+        StartError::Chain { site, .. } | StartError::ClientAuth { site, .. } => {
+            (site, format!("{error}; {HANDSHAKES_FAIL}"))
+        }
+        _ => return unusable_file(error),
+    };
+    Entry { site: Some(site.clone()), ..unusable_file(message) }
 }
 
 fn site_section(site: &SiteSettings) -> Section {
@@ -313,7 +346,7 @@ fn check_certificate(
     let file = (site.cert.files().len() > 1).then(|| path.to_owned());
     let mut report = Section { file, ..site_section(site) };
     if let Err(error) = TlsPolicy::from_settings(config, site, &FileLoader::default()) {
-        report.fail(Kind::UnusableFile, error);
+        report.fail(Kind::UnusableFile, format_args!("{error}; {HANDSHAKES_FAIL}"));
     }
     let mut path = path;
     let mut loaded = Chain::load_for_site(path, config.is_cnsa2);
@@ -331,6 +364,10 @@ fn check_certificate(
     }
     let chain = match loaded {
         Ok(chain) => chain,
+        Err(error) if site.cert.files().len() == 1 => {
+            report.fail(Kind::UnusableFile, format_args!("{error}; {HANDSHAKES_FAIL}"));
+            return report;
+        }
         Err(error) => {
             report.fail(Kind::UnusableFile, error);
             return report;

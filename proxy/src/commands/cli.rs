@@ -182,14 +182,24 @@ impl Check {
         if self.syntax_only {
             return Ok(check::check_syntax(&self.service.enter_offline()?.read()?.0));
         }
+        let draft = self.service.read_draft();
         let mut target = self.service.enter()?;
-        let config = target.load()?;
+        let file = target.file();
+        let draft = draft.as_deref().map(String::as_str);
+        let draft = draft.filter(|_| std::fs::File::open(&file).is_err());
+        let config = match draft {
+            Some(text) => Config::load_text(&file, text)?,
+            None => target.load()?,
+        };
         let keys = EngineKeys::from_settings(&config.hsm, config.timeouts.sign)?;
-        if self.for_reload {
-            return Ok(check::check_reload(&config, &keys));
+        let mut outcome = if self.for_reload {
+            check::check_reload(&config, draft, &keys)
+        } else {
+            check::check_all(&config, &file, draft, &keys, OffsetDateTime::now_utc())
+        };
+        if draft.is_some() {
+            check::note_unreadable_draft(&mut outcome, &file);
         }
-        let mut outcome =
-            check::check_all(&config, &target.file(), &keys, OffsetDateTime::now_utc());
         if let Target::Dev(instance) = &target {
             check::accept_own_user(&mut outcome, &config, &instance.file());
         }

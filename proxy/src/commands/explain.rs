@@ -14,12 +14,17 @@ use serde::{Deserialize, Serialize};
 use super::admin_client;
 use super::service::Service;
 use crate::access::PasswordFiles;
+use crate::certs::chain::Chain;
+use crate::certs::health::Problem;
+use crate::certs::history::{History, host_entry};
 use crate::certs::selection::Certificates;
-use crate::config::{Config, ConfigError, HostHeader, ListenerKind, Places, SiteSettings};
-use crate::file_loader::FileLoader;
+use crate::config::{
+    CertificateSource, Config, ConfigError, HostHeader, ListenerKind, Places, SiteSettings,
+};
+use crate::file_loader::{Effect, FileLoader, FileProblem};
 use crate::files::{ExposedFiles, FileCache};
-use crate::finding::Kind;
-use crate::generation::Generation;
+use crate::finding::{Finding, Kind};
+use crate::generation::{Generation, HANDSHAKES_FAIL};
 use crate::http::headers::{ForgeryFilter, LoadBalancers};
 use crate::http::variables::RequestInfo;
 use crate::peers::client_identity::ClientIdentity;
@@ -27,6 +32,7 @@ use crate::peers::connection::ClientConnection;
 use crate::process::reload::query_proxy;
 use crate::sites::build::SiteBuilder;
 use crate::sites::passthrough::Passthroughs;
+use crate::sites::policy::TlsPolicy;
 use crate::sites::{Site, Sites, Upstream};
 use crate::throttle::Zones;
 use crate::upstream::{ServerGroup, ServerGroups};
@@ -35,8 +41,8 @@ use report::Report;
 /// The client without `--client`: an address for documentation (RFC 5737).
 const DEFAULT_CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
-const SERVED_NOW: &str = "the running proxy gives this answer, from the last working values; it \
-                          loses them at a restart";
+const SERVED_NOW: &str = "the running proxy gives this answer, from previous versions that it \
+                          loses at a restart";
 
 const UNKNOWN_ANSWER: &str = "unknown: the lines above apply after a restart. To ask the running \
                               proxy, give its --config path, and its user with --as";
@@ -73,6 +79,8 @@ pub struct Explainer {
     problems: Vec<(String, Arc<str>)>,
     /// The files and settings that the running proxy holds back, each after its owner.
     held: Vec<(String, String)>,
+    /// The sites whose handshakes fail, each with the reason.
+    without_handshakes: Vec<(String, String)>,
     origin: Origin,
 }
 
@@ -90,6 +98,9 @@ struct Query {
     headers: Vec<(String, Vec<u8>)>,
     client: IpAddr,
     listen: Option<SocketAddr>,
+    /// Whether the proxy may have rejected the file for a pattern that matches nothing.
+    #[serde(default)]
+    has_empty_include: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -121,6 +132,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Box<dyn std::error::Error>> {
         headers: headers.collect(),
         client,
         listen: options.listen,
+        has_empty_include: !explainer.config.empty_includes.is_empty(),
     };
     let mut text = String::new();
     if options.client.is_none() {
@@ -136,6 +148,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Box<dyn std::error::Error>> {
     } else {
         let findings = admin_client::findings(&explainer.config, Kind::StaleFile);
         explainer.held = findings.into_iter().map(|it| (it.subject, it.cause)).collect();
+        explainer.without_handshakes = handshake_failures(&explainer.config);
         text += &explainer.explain_on(query.listen, query.request()?, client)?;
     }
     // There is nowhere to report a failed write.
@@ -145,18 +158,57 @@ pub(crate) fn run(options: &Options) -> Result<(), Box<dyn std::error::Error>> {
 
 /// Answers a [`Query`] in the running proxy. Returns `None` if that holds nothing back, so that the
 /// command explains the file, which may be newer. Blocks.
-pub(super) fn answer(query: &str, config: Config, generation: &Generation) -> Option<String> {
+pub(super) fn answer(
+    query: &str,
+    config: Config,
+    generation: &Generation,
+    findings: Vec<Finding>,
+) -> Option<String> {
+    let query: Query = serde_json::from_str(query).ok()?;
     let health = generation.health();
-    let stale = health.problems.iter().filter(|it| it.problem.kind() == Kind::StaleFile);
-    let held: Vec<_> = stale.map(|it| (it.site.to_string(), it.problem.to_string())).collect();
+    let stale = health.problems.iter().filter(|it| {
+        matches!(it.problem, Problem::Stale { kind: "unreadable", .. })
+            || it.problem.kind() == Kind::StaleFile
+    });
+    let mut held: Vec<_> = stale.map(|it| (it.site.to_string(), it.problem.to_string())).collect();
+    if query.has_empty_include {
+        let rejections = findings.into_iter().filter(|it| it.kind == Kind::ConfigBehind);
+        held.extend(rejections.map(|it| (it.subject, it.cause)));
+    }
     if held.is_empty() {
         return None;
     }
-    let query: Query = serde_json::from_str(query).ok()?;
-    let files = FileLoader::new(Some(&generation.files));
+    let files = FileLoader::repeating(&generation.files);
     let explainer = Explainer::new((config, Places::default()), &files);
-    let explainer = Explainer { held, origin: Origin::RunningProxy, ..explainer };
+    let failing = health.problems.iter().filter(|it| {
+        matches!(it.problem, Problem::File(FileProblem { effect: Effect::AllRefused, .. }))
+    });
+    let without_handshakes =
+        failing.map(|it| (it.site.to_string(), it.problem.to_string())).collect();
+    let explainer =
+        Explainer { held, without_handshakes, origin: Origin::RunningProxy, ..explainer };
     explainer.explain_on(query.listen, query.request().ok()?, query.client).ok()
+}
+
+/// Returns the sites that would start without a file that their handshakes need. Blocks.
+fn handshake_failures(config: &Config) -> Vec<(String, String)> {
+    let history = History::read_only(&config.acme.state_dir);
+    let files = FileLoader::default();
+    let mut failures = Vec::new();
+    for site in &config.sites {
+        let mut error =
+            TlsPolicy::from_settings(config, site, &files).err().map(|it| it.to_string());
+        if let CertificateSource::Files(paths) = &site.cert {
+            let mut errors: Vec<_> = paths.iter().filter_map(|it| Chain::load(it).err()).collect();
+            let has_copy = |host| history.last_served(&host_entry(host, &site.listen)).is_some();
+            if errors.len() == paths.len() && !site.host.iter().any(has_copy) {
+                error = errors.pop().map(|it| it.to_string()).or(error);
+            }
+        }
+        failures
+            .extend(error.map(|it| (site.name().to_owned(), format!("{it}; {HANDSHAKES_FAIL}"))));
+    }
+    failures
 }
 
 impl Query {
@@ -214,7 +266,15 @@ impl Explainer {
         sites.set_passthroughs(Passthroughs::new(&config.passthroughs));
         sites.assign_listeners(&config, None);
         sites.load_balancers = LoadBalancers::from_settings(&config.proxy);
-        Self { config, places, sites, problems, held: Vec::new(), origin: Origin::Files }
+        Self {
+            config,
+            places,
+            sites,
+            problems,
+            held: Vec::new(),
+            without_handshakes: Vec::new(),
+            origin: Origin::Files,
+        }
     }
 
     /// Returns the output of `hsm-proxy explain` for a request with an absolute URI. Blocks.
@@ -276,6 +336,12 @@ impl Explainer {
         match self.places.site(index) {
             "" => report.add("site", site.name()),
             place => report.add("site", format_args!("{} ({place})", site.name())),
+        }
+        for (_, reason) in
+            self.without_handshakes.iter().filter(|it| has_tls && it.0 == site.name())
+        {
+            report.add("warning", reason);
+            report.set_answer("none: the handshake fails");
         }
         self.add_problems(&mut report, site);
         let is_plain = !has_tls && site.plain.applies_to(&connection);

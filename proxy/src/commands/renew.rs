@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use hsm_certs::AlternativeName;
 
@@ -10,8 +11,14 @@ use super::service::Service;
 use crate::acme::{Rehearsal, RenewError, Request, ordering_site};
 use crate::config::{AcmeUrl, Config};
 use crate::process::control::Store;
+use crate::process::reload::serves_certificate;
 use crate::signing::engine_keys::{EngineKeys, SettingsError};
 use crate::signing::keys::KeySource;
+
+/// How long the proxy may take to serve a renewed certificate. With many files, it polls slowly.
+const SERVE_TIMEOUT: Duration = Duration::from_secs(60);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Options of `hsm-proxy renew`.
 #[derive(Debug, clap::Args)]
@@ -78,7 +85,21 @@ fn renew(config: &Config, host: &str) -> Result<String, Box<dyn std::error::Erro
     let cluster = || -> Result<_, HostError> {
         Ok(EngineKeys::from_settings(&config.hsm, config.timeouts.sign)?.objects())
     };
-    Ok(format!("renewed until {}", Request::send(config, host, cluster)?.wait()?.date()))
+    let request = Request::send(config, host, cluster)?;
+    let not_after = request.wait()?.date();
+    // The proxy loads the new file at one of its next polls.
+    if let (Some(proxy), Some(file)) = (&config.file, request.certificate_file()) {
+        let deadline = Instant::now() + SERVE_TIMEOUT;
+        while serves_certificate(proxy, file) == Some(false) {
+            if Instant::now() > deadline {
+                return Err(
+                    "renewed, but the proxy does not serve it; run `hsm-proxy check`".into()
+                );
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+    Ok(format!("renewed until {not_after}"))
 }
 
 fn rehearse(

@@ -1,6 +1,12 @@
 //! The options of the commands that act as the proxy's service.
 
+use std::path::Path;
+
+use zeroize::Zeroizing;
+
+use super::DEFAULT_CONFIG;
 use super::target::{Selection, Target, TargetError};
+use crate::file_io;
 use crate::process::{become_user, is_other_user};
 
 /// The user that `hsm setup` and the packages create for the proxy.
@@ -40,6 +46,17 @@ impl Service {
         )
     }
 
+    /// Reads the file of `--config` before `--as` changes the user. Configuration management keeps
+    /// its drafts in private directories.
+    pub(super) fn read_draft(&self) -> Option<Zeroizing<String>> {
+        let file = self.selection.config.as_deref()?;
+        // A pipe can be read only once.
+        if self.user.is_none() || file == Path::new(DEFAULT_CONFIG) || !file.is_file() {
+            return None;
+        }
+        read_configuration(file)
+    }
+
     fn enter_with(
         &self,
         select: fn(&Selection) -> Result<Target, TargetError>,
@@ -57,4 +74,8 @@ impl Service {
         }
         target.in_its_directory()
     }
+}
+
+pub(super) fn read_configuration(file: &Path) -> Option<Zeroizing<String>> {
+    keycore_files::text(&file_io::read(file, keycore_files::MAX_CONFIG_FILE).ok()?).ok()
 }

@@ -62,6 +62,10 @@ impl Generation {
                 self.history.forget(&name);
             }
         }
+        // A controller's sites may still be on their way.
+        if let Some(file) = config.file.as_ref().filter(|_| config.control.is_none()) {
+            self.history.retain(file, config.sites.iter().flat_map(host_entries).collect());
+        }
         let changed = self.recorded.iter().filter(|(name, chain)| {
             known.and_then(|it| it.get(*name)).is_none_or(|it| it.cert != chain.cert)
         });
@@ -489,11 +493,21 @@ impl<'a> CertificateLoader<'a> {
         let old = self.previous.and_then(|previous| previous.client_certs.get(&name));
         let old = old.and_then(|old| old.previous_for(0, &[path.to_owned()]));
         let purpose = Purpose { side: Side::Client, name: upstream, site: None, is_cnsa2: false };
+        let is_new_path = old.is_some_and(|old| old.path != path);
         let served = self.choose(path, purpose, old);
         let served = served.map_err(|error| match error {
             CertificateError::Chain(source) => TrustError::from(source),
             CertificateError::Key(source) => source.into(),
         })?;
+        // The previous identity must not be presented with settings that were meant for another.
+        if is_new_path && let Some(RejectedReplacement { problem, .. }) = &served.rejected {
+            let reason = match problem {
+                Problem::Stale { reason, .. } => reason.to_string(),
+                other => other.to_string(),
+            };
+            let source = std::io::Error::other(reason);
+            return Err(TrustError::File { path: path.to_owned(), source });
+        }
         self.record(purpose, &served);
         let certified_key = Arc::clone(&served.certificate.certified_key);
         let certificates =

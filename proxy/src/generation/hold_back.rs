@@ -1,29 +1,31 @@
-//! Holds back the settings of a reload that name an unusable file.
+//! Chooses, for each site that names an unusable file, between its previous and its edited version.
 //!
-//! Such a setting keeps its last working value, and all other edits apply. A restriction that has
-//! no such value is not held back, so its requests are refused. If only the content of a file is
-//! damaged, the [`FileLoader`](crate::file_loader::FileLoader) has a last good version instead.
+//! A site is served whole, with its routes and upstreams: as before, with the last good contents of
+//! its files, or as a restart would serve it. Only its previous certificate is ever combined with
+//! new settings. [`decide`] makes the choice.
 
+mod decide;
 mod probe;
-mod shared;
-mod site;
+mod tables;
+mod version;
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use time::OffsetDateTime;
 
 use super::{Generation, Required, SharedResources, StartError};
 use crate::certs::served::SiteCertificates;
-use crate::config::{Config, HostPattern, RouteRule, SiteSettings, UpstreamName};
-use crate::file_loader::{Effect, FileProblem};
+use crate::config::{Config, HostPattern, SiteSettings};
+use crate::file_loader::{Effect, FileLoader, FileProblem, Flaw, LoadedFiles, Unusable};
+use crate::files::RequiredRoots;
 use crate::signing::Side;
-use probe::Probes;
-
-/// A file may hide the problem of another one, as `tls-ca` does for `client-cert`. Each round holds
-/// back at least one of those that depend on each other.
-const MAX_ROUNDS: usize = 4;
+use decide::{Verdict, decide};
+use probe::{Probes, Purpose};
+pub(super) use tables::Included;
+pub(super) use version::upstream_owner;
+use version::{Catalog, Version};
 
 /// The result of a reload.
 pub(crate) struct Reloaded {
@@ -33,47 +35,28 @@ pub(crate) struct Reloaded {
     pub(crate) held: BTreeSet<Held>,
 }
 
-/// A setting that is held back.
+/// An edit that is held back.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Held {
     owner: Owner,
-    message: String,
+    pub(crate) message: String,
+    /// The file or directory that it waits for.
+    pub(crate) path: Option<PathBuf>,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Owner {
     Site(Box<str>),
-    /// An upstream, or a table such as `[log]`.
-    Table(Box<str>),
+    /// A table such as `[limits]`.
+    Table(&'static str),
 }
 
-/// Collects the settings that are held back.
-struct Notes {
+/// The decisions about the sites of one reload.
+#[derive(Default)]
+struct Plan<'a> {
+    /// The previous versions that are served, by the index of the edited site.
+    kept: HashMap<usize, Version<'a>>,
     held: BTreeSet<Held>,
-    /// The owner of the settings that are being examined, and the route if they are a route's.
-    owner: Owner,
-    route: Option<String>,
-    probes: Probes,
-}
-
-/// Compares the sites and upstreams of a reload with the running ones.
-struct Comparison<'a> {
-    notes: &'a mut Notes,
-    resources: &'a SharedResources,
-    /// The configuration of this round, and the generation that was built from it.
-    config: &'a Config,
-    new: &'a Generation,
-    old: &'a Generation,
-    /// The upstreams that can't work, each with the reason.
-    broken: HashMap<UpstreamName, String>,
-}
-
-type SiteWithRoutes<'a> = (&'a SiteSettings, Vec<Cow<'a, RouteRule>>);
-
-/// The running sites, by the hosts of HTTP sites and of streams.
-struct RunningSites<'a> {
-    sites: Vec<SiteWithRoutes<'a>>,
-    by_host: HashMap<(&'a str, bool), Vec<usize>>,
 }
 
 impl SharedResources {
@@ -81,7 +64,7 @@ impl SharedResources {
     ///
     /// # Errors
     ///
-    /// Those of [`Self::generation`].
+    /// Those of [`Self::generation`], and [`StartError::EmptyInclude`].
     pub(crate) fn reload(
         &self,
         wanted: &Config,
@@ -89,49 +72,179 @@ impl SharedResources {
         previous: &Generation,
         mut required: Required,
     ) -> Result<Reloaded, StartError> {
-        let running_sites = RunningSites::new(running);
-        if running_sites.pair(wanted).iter().any(Option::is_some) {
+        let (mut config, mut held) = tables::hold_back(wanted, running)?;
+        let pairs = pair(wanted, running);
+        if pairs.iter().any(Option::is_some) {
             // That site fails only if it did before, or for a new restriction, which must apply.
             required = Required::Nothing;
         }
-        let mut notes = Notes::new();
-        let mut config = wanted.clone();
-        shared::hold_back(&mut notes, &mut config, running);
-        shared::keep_included(&mut notes, &mut config, running, &running_sites);
         let mut generation = self.generation(&config, Some(previous), required)?;
-        for _ in 0..MAX_ROUNDS {
-            let comparison = Comparison {
-                notes: &mut notes,
-                resources: self,
-                config: &config,
-                new: &generation,
-                old: previous,
-                broken: HashMap::new(),
-            };
-            let Some(next) = comparison.hold_back(running, &running_sites) else { break };
-            config = next;
-            generation = self.generation(&config, Some(previous), required)?;
+        let mut plan = Plan::new((wanted, &generation.files), (running, &previous.files), &pairs);
+        held.append(&mut plan.held);
+        let mut needs_rebuild = !plan.kept.is_empty();
+        for (index, (site, pair)) in wanted.sites.iter().zip(&pairs).enumerate() {
+            let Some(old) = pair.map(|it| &running.sites[it]) else { continue };
+            if !plan.kept.contains_key(&index)
+                && let Some(problem) = self.certificate_problem(site, old, &generation, previous)
+            {
+                let message = format!(
+                    "{problem}; the edit of `cert` is held back, and the previous certificate is \
+                     served until the proxy restarts"
+                );
+                let path = site.cert.directory().map(PathBuf::from);
+                held.insert(Held { owner: Owner::Site(site.name().into()), message, path });
+                let site = &mut config.to_mut().sites[index];
+                site.cert = old.cert.clone();
+                site.acme = old.acme.clone();
+                needs_rebuild = true;
+            }
         }
-        generation.report(&notes.held);
-        let is_changed = !notes.held.is_empty() || config.forwarded_files != wanted.forwarded_files;
-        Ok(Reloaded { generation, effective: is_changed.then_some(config), held: notes.held })
+        if needs_rebuild {
+            let kept = version::substitute(config.to_mut(), plan.kept, &generation.files);
+            let files = FileLoader::new(Some(&previous.files)).keeping(kept, &generation.files);
+            generation = self.generation_with(files, &config, Some(previous), required)?;
+        }
+        generation.report(&held);
+        generation.warnings.extend(probe::warnings(&config, running));
+        let effective = match config {
+            Cow::Owned(config) => Some(config),
+            Cow::Borrowed(_) => None,
+        };
+        Ok(Reloaded { generation, effective, held })
+    }
+
+    /// Returns the edits that [`Self::reload`] would hold back, apart from certificates. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// [`StartError::EmptyInclude`].
+    pub(crate) fn rehearse(
+        &self,
+        wanted: &Config,
+        running: &Config,
+        previous: &Generation,
+    ) -> Result<Rehearsal, StartError> {
+        let (config, mut held) = tables::hold_back(wanted, running)?;
+        let files = self.start_errors(&config).loaded;
+        let pairs = pair(wanted, running);
+        let mut plan = Plan::new((wanted, &files), (running, &previous.files), &pairs);
+        held.append(&mut plan.held);
+        let kept = plan.kept.keys().map(|&index| wanted.sites[index].name().to_owned());
+        let held = held.into_iter().map(|it| (it.owner.name().to_owned(), it.message));
+        Ok(Rehearsal { kept: kept.collect(), held: held.collect() })
+    }
+
+    /// Returns why a site's new source of certificates is worse than its `old` one. A site whose
+    /// certificates come from files before and after keeps the previous ones itself.
+    fn certificate_problem(
+        &self,
+        site: &SiteSettings,
+        old: &SiteSettings,
+        new: &Generation,
+        previous: &Generation,
+    ) -> Option<String> {
+        if site.cert == old.cert || !old.has_tls() || site.is_controlled {
+            return None;
+        }
+        let mut problem = None;
+        if let Some(directory) = site.cert.directory() {
+            problem = Probes::default().problem(Purpose::Content, directory);
+        } else if let Some(own) = new.site_certificates.get(site.name())
+            && own.in_use().next().is_none()
+            && !site.cert.files().is_empty()
+            && let Some(refusal) = own.file_problems.first()
+        {
+            let reason = refusal.reason.trim_end_matches(super::HANDSHAKES_FAIL);
+            problem = Some(reason.trim_end_matches("; ").to_owned());
+        }
+        problem.or_else(|| new.source_problem(site, old, previous, self))
+    }
+}
+
+/// The prediction of a reload, for `hsm-proxy check`.
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+pub(crate) struct Rehearsal {
+    /// The sites that would be served as before.
+    pub(crate) kept: HashSet<String>,
+    /// The site or table, and the message, of each edit that would wait.
+    pub(crate) held: Vec<(String, String)>,
+}
+
+impl<'a> Plan<'a> {
+    /// `files` are those of `wanted` as a restart would load them. Blocks.
+    fn new(
+        (wanted, files): (&Config, &LoadedFiles),
+        (running, previous_files): (&'a Config, &LoadedFiles),
+        pairs: &[Option<usize>],
+    ) -> Self {
+        let mut plan = Self::default();
+        let mut probes = Probes::default();
+        let new = Catalog::new(wanted);
+        let old = Catalog::new(running);
+        for (index, (site, pair)) in wanted.sites.iter().zip(pairs).enumerate() {
+            let Some(old_index) = *pair else { continue };
+            let mut unusable = new.unusable(index, files);
+            // A controller may withdraw what it has provided.
+            unusable.retain(|it| !wanted.is_in_document(&it.path));
+            if site.to != running.sites[old_index].to
+                && let Some(root) = RequiredRoots::site_root(site)
+                && !unusable.iter().any(|it| it.path == *root)
+                && let Some(reason) = probes.problem(Purpose::Content, root)
+            {
+                unusable.push(Unusable { path: root.clone(), reason, flaw: Flaw::ServesNobody });
+            }
+            if unusable.is_empty() {
+                continue;
+            }
+            let previous = old.version(old_index, previous_files);
+            let edited = Version { unusable, ..new.version(index, files) };
+            match decide(&previous, &edited) {
+                Verdict::Edited => continue,
+                Verdict::Unchanged => {}
+                Verdict::Previous(awaited) => {
+                    plan.held.extend(awaited.into_iter().map(|it| Held::for_site(site, it)));
+                }
+            }
+            plan.kept.insert(index, previous);
+        }
+        plan
+    }
+}
+
+impl Held {
+    fn for_site(site: &SiteSettings, file: &Unusable) -> Self {
+        let Unusable { path, reason, .. } = file;
+        let kind = if site.stream.is_some() { "stream" } else { "site" };
+        let message = format!(
+            "{reason}; the {kind} is served as before; its edits wait for {}, which must be \
+             repaired before a restart",
+            path.display()
+        );
+        Self { owner: Owner::Site(site.name().into()), message, path: Some(path.clone()) }
+    }
+}
+
+impl Owner {
+    fn name(&self) -> &str {
+        match self {
+            Self::Site(name) => name,
+            Self::Table(name) => name,
+        }
     }
 }
 
 impl Generation {
     fn report(&mut self, all: &BTreeSet<Held>) {
-        for Held { owner, message } in all {
-            let (owners, name, side) = match owner {
-                Owner::Site(name) => (&mut self.site_certificates, name, Side::Server),
-                Owner::Table(name) => (&mut self.client_certs, name, Side::Client),
+        for Held { owner, message, .. } in all {
+            let (owners, side) = match owner {
+                Owner::Site(_) => (&mut self.site_certificates, Side::Server),
+                Owner::Table(_) => (&mut self.client_certs, Side::Client),
             };
+            let entry = owners.entry(owner.name().into());
+            let problems = &mut entry.or_insert_with(|| SiteCertificates::new(side)).file_problems;
             let reason = message.as_str().into();
-            let owner = owners.entry(name.clone()).or_insert_with(|| SiteCertificates::new(side));
-            owner.file_problems.push(FileProblem {
-                effect: Effect::Substituted,
-                reason,
-                is_error: true,
-            });
+            // It comes first, because `hsm-proxy reload` prints only one error.
+            problems.insert(0, FileProblem { effect: Effect::Substituted, reason, is_error: true });
         }
         if !all.is_empty() {
             self.update_health(&self.known_keys, OffsetDateTime::now_utc());
@@ -139,144 +252,33 @@ impl Generation {
     }
 }
 
-impl Notes {
-    fn new() -> Self {
-        let owner = Owner::Table(Box::default());
-        Self { held: BTreeSet::new(), owner, route: None, probes: Probes::default() }
-    }
-
-    fn begin(&mut self, owner: Owner) {
-        self.owner = owner;
-        self.route = None;
-    }
-
-    /// Records that the setting `key` is held back.
-    fn add(&mut self, key: &str, problem: &str) {
-        let scope = self.route.as_ref().map(|it| format!(" in {it}")).unwrap_or_default();
-        let message = format!(
-            "{problem}; the edit of `{key}`{scope} is held back, and its previous value is used \
-             until the proxy restarts"
-        );
-        self.held.insert(Held { owner: self.owner.clone(), message });
-    }
-
-    /// Gives a changed setting its `old` value if `problem` finds one. Returns whether it did.
-    fn restore<T: Clone + PartialEq>(
-        &mut self,
-        key: &str,
-        new: &mut T,
-        old: &T,
-        problem: impl FnOnce(&mut Probes, &T) -> Option<String>,
-    ) -> bool {
-        if new == old {
-            return false;
+/// Returns the running site that each site of `config` continues: the one that has served its
+/// clients, or else one that has moved to other listeners.
+fn pair(config: &Config, running: &Config) -> Vec<Option<usize>> {
+    let mut by_host = HashMap::<_, Vec<_>>::new();
+    for (index, site) in running.sites.iter().enumerate() {
+        for host in &site.host {
+            by_host.entry((host.as_str(), site.stream.is_some())).or_default().push(index);
         }
-        let Some(problem) = problem(&mut self.probes, new) else { return false };
-        self.add(key, &problem);
-        new.clone_from(old);
-        true
     }
-}
-
-impl Comparison<'_> {
-    /// Returns the configuration for the next round, if anything more is held back.
-    fn hold_back(mut self, running: &Config, running_sites: &RunningSites<'_>) -> Option<Config> {
-        let before = self.notes.held.len();
-        let mut upstreams = self.upstreams(running);
-        let mut sites = Vec::new();
-        let mut route_rules = Vec::new();
-        let pairs = running_sites.pair(self.config);
-        for ((site, rules), old) in self.config.sites_with_routes().zip(pairs) {
-            let mut rules: Vec<_> = rules.into_iter().map(Cow::into_owned).collect();
-            sites.push(match old {
-                Some(index) => self.site(site, &mut rules, &running_sites.sites[index]),
-                None => site.clone(),
-            });
-            route_rules.append(&mut rules);
-        }
-        if self.notes.held.len() == before {
-            return None;
-        }
-        shared::add_upstreams(&mut upstreams, running);
-        Some(Config { sites, routes: Vec::new(), route_rules, upstreams, ..self.config.clone() })
-    }
-
-    fn unusable(&self, path: &Path) -> Option<String> {
-        // A controller may withdraw what it has provided.
-        self.new
-            .files
-            .unusable(path)
-            .filter(|_| !self.config.is_in_document(path))
-            .map(str::to_owned)
-    }
-
-    /// Whether the running proxy has a version of one of these files.
-    fn any_works(&self, paths: &[PathBuf]) -> bool {
-        paths.iter().any(|path| self.old.files.unusable(path).is_none())
-    }
-
-    /// Replaces the unusable files that were added to a list by those that were removed from it.
-    /// Returns whether there were any.
-    fn list(&mut self, key: &str, new: &mut Vec<PathBuf>, old: &[PathBuf]) -> bool {
-        let len = new.len();
-        new.retain(|path| match self.unusable(path) {
-            Some(problem) if !old.contains(path) => {
-                self.notes.add(key, &problem);
-                false
-            }
-            _ => true,
-        });
-        let is_held = new.len() < len;
-        if is_held {
-            add_missing(new, old);
-        }
-        is_held
-    }
-}
-
-impl<'a> RunningSites<'a> {
-    fn new(running: &'a Config) -> Self {
-        let mut by_host = HashMap::<_, Vec<_>>::new();
-        for (index, site) in running.sites.iter().enumerate() {
-            for host in &site.host {
-                by_host.entry((host.as_str(), site.stream.is_some())).or_default().push(index);
-            }
-        }
-        Self { sites: running.sites_with_routes().collect(), by_host }
-    }
-
-    /// Returns the running sites that have one of the hosts of `site`.
-    fn with_host_of(&self, site: &SiteSettings) -> Vec<usize> {
+    let with_host_of = |site: &SiteSettings| -> Vec<usize> {
         let of_host =
-            |host: &HostPattern| self.by_host.get(&(host.as_str(), site.stream.is_some())).cloned();
+            |host: &HostPattern| by_host.get(&(host.as_str(), site.stream.is_some())).cloned();
         site.host.iter().filter_map(of_host).flatten().collect()
+    };
+    let mut pairs = Vec::new();
+    for site in &config.sites {
+        let shares_listener = |&index: &usize| {
+            let old = &running.sites[index];
+            site.listen.is_empty() || site.listen.iter().any(|&it| old.listens_on(it))
+        };
+        pairs.push(with_host_of(site).into_iter().find(shares_listener));
     }
-
-    /// Returns the running site that each site of `config` continues: the one that has served its
-    /// clients, or else one that has moved to other listeners.
-    fn pair(&self, config: &Config) -> Vec<Option<usize>> {
-        let mut pairs = Vec::new();
-        for site in &config.sites {
-            let shares_listener = |&index: &usize| {
-                let old = self.sites[index].0;
-                site.listen.is_empty() || site.listen.iter().any(|&it| old.listens_on(it))
-            };
-            pairs.push(self.with_host_of(site).into_iter().find(shares_listener));
-        }
-        let continued: HashSet<_> = pairs.iter().flatten().copied().collect();
-        for (pair, site) in pairs.iter_mut().zip(&config.sites) {
-            if pair.is_none() {
-                *pair = self.with_host_of(site).into_iter().find(|it| !continued.contains(it));
-            }
-        }
-        pairs
-    }
-}
-
-fn add_missing(list: &mut Vec<PathBuf>, others: &[PathBuf]) {
-    for path in others {
-        if !list.contains(path) {
-            list.push(path.clone());
+    let continued: HashSet<_> = pairs.iter().flatten().copied().collect();
+    for (pair, site) in pairs.iter_mut().zip(&config.sites) {
+        if pair.is_none() {
+            *pair = with_host_of(site).into_iter().find(|it| !continued.contains(it));
         }
     }
+    pairs
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use time::OffsetDateTime;
 
 use super::certificates::{CertificateLoader, host_entries};
+use super::hold_back::upstream_owner;
 use super::{Generation, StartError};
 use crate::access::{PasswordFiles, PasswordLoader, address_warnings};
 use crate::acme::AcmePlan;
@@ -18,8 +19,8 @@ use crate::certs::ocsp::Staple;
 use crate::certs::selection::Certificates;
 use crate::certs::served::SiteCertificates;
 use crate::challenges::Challenges;
-use crate::config::{Config, LogSettings, RouteRule, SiteSettings, Variable};
-use crate::file_loader::{Effect, FileLoader, FileProblem, LAST_GOOD_NOTE};
+use crate::config::{Config, LogSettings, RouteRule, SiteSettings, UpstreamSettings, Variable};
+use crate::file_loader::{Effect, FileLoader, FileProblem, Flaw, LoadedFiles};
 use crate::finding::{Finding, Kind};
 use crate::http::alt_svc::AltSvc;
 use crate::http::headers::LoadBalancers;
@@ -38,6 +39,9 @@ use crate::throttle::Zones;
 use crate::tls::{TicketKeys, Tls};
 use crate::upstream::{ServerGroup, ServerGroups};
 use crate::{files, spool};
+
+/// The effect of a site's unusable `cert`, `client-ca` or `client-crl`.
+pub(crate) const HANDSHAKES_FAIL: &str = "its handshakes fail until the file is repaired";
 
 /// The resources that all generations share.
 pub(crate) struct SharedResources {
@@ -61,7 +65,7 @@ pub(crate) struct SharedResources {
 /// How much of a configuration must work for it to be loaded.
 #[derive(Clone, Copy)]
 pub(crate) enum Required {
-    /// For an upgrade: the running process may have versions of files that the new one can't read.
+    /// For an upgrade from a process that does not report which files it has.
     AllFiles,
     /// A site that can complete a handshake, or a passthrough.
     OneSite,
@@ -76,6 +80,7 @@ pub(crate) struct StartErrors {
     pub(crate) fatal: Vec<StartError>,
     /// Those that affect only the settings that name an unusable file.
     pub(crate) files: Vec<StartError>,
+    pub(crate) loaded: LoadedFiles,
 }
 
 impl SharedResources {
@@ -103,9 +108,8 @@ impl SharedResources {
 
     /// Builds a generation from `config`, loading its files and opening the access log.
     ///
-    /// A file that is unusable keeps the version that `previous` has. Without one, only the site,
-    /// route or upstream that uses it fails. With `previous`, this blocks while engines make test
-    /// signatures for replacement certificates.
+    /// If a file is unusable, only the site, route or upstream that uses it fails. With `previous`,
+    /// this blocks while engines make test signatures for replacement certificates.
     ///
     /// # Errors
     ///
@@ -116,9 +120,20 @@ impl SharedResources {
         previous: Option<&Generation>,
         required: Required,
     ) -> Result<Generation, StartError> {
+        let files = FileLoader::new(previous.map(|previous| &previous.files));
+        self.generation_with(files, config, previous, required)
+    }
+
+    /// Like [`Self::generation`], with a loader that may provide last good versions.
+    pub(super) fn generation_with(
+        &self,
+        files: FileLoader<'_>,
+        config: &Config,
+        previous: Option<&Generation>,
+        required: Required,
+    ) -> Result<Generation, StartError> {
         self.metrics.prune();
-        let file_loader =
-            FileLoader::new(previous.map(|previous| &previous.files)).with_document(config);
+        let file_loader = files.with_document(config);
         let mut loader = CertificateLoader::new(self, previous, &file_loader, config);
         loader.history = History::open(&config.acme.state_dir);
         let mut errors = Vec::new();
@@ -149,6 +164,7 @@ impl SharedResources {
             .into_iter()
             .chain(spool::directory_warning(config));
         let mut warnings = config.warnings();
+        file_loader.set_owner(None);
         warnings.extend(
             storage.chain(passwords.warnings()).chain(address_warnings(config, &file_loader)),
         );
@@ -268,7 +284,8 @@ impl SharedResources {
         if !has_one_site(&loader, config) {
             fatal.append(&mut errors);
         }
-        StartErrors { fatal, files: errors }
+        drop(loader);
+        StartErrors { fatal, files: errors, loaded: files.finish() }
     }
 
     /// Returns the certificates from files with which the sites and upstreams would start, by name.
@@ -304,8 +321,9 @@ impl SharedResources {
         errors: &mut Vec<StartError>,
     ) -> Result<(Site, Option<Staple>), StartError> {
         let files = loader.loader;
+        files.set_owner(Some(settings.name()));
         let mut refuse = |error: StartError| {
-            files.warn(Effect::AllRefused, &error);
+            files.warn(Effect::AllRefused, &format_args!("{error}; {HANDSHAKES_FAIL}"));
             errors.push(error);
         };
         let mut certificates = match loader.load_site(config, settings) {
@@ -414,11 +432,12 @@ fn report_forwarded_files(
         let Some(problem) = &file.problem else { continue };
         errors.push(StartError::NewFile(problem.clone()));
         let (effect, note) = if file.networks.is_empty() {
-            let note = "nobody from it is trusted, so no client is admitted by its address, and \
-                        `deny` does not see the clients behind its load balancers";
-            (Effect::SomeRefused, note)
+            (Effect::SomeRefused, "nobody from it is trusted")
         } else {
-            (Effect::Substituted, LAST_GOOD_NOTE)
+            (
+                Effect::Substituted,
+                "the previous load balancers are trusted until the proxy restarts",
+            )
         };
         let reason = format!("{problem}; {note}").into();
         let table = loader.client_certs.entry("[proxy]".into());
@@ -437,16 +456,25 @@ fn upstreams(
     let files = loader.loader;
     let previous = loader.previous.map(|previous| &previous.upstreams);
     ServerGroups::new(config, previous, |settings, previous| {
-        let mut client_cert = |upstream: &str, path: &Path| loader.load_client_cert(upstream, path);
+        let owner = upstream_owner(settings);
+        files.set_owner(Some(&owner));
+        let mut client_cert = |upstream: &str, path: &Path| {
+            let loaded = loader.load_client_cert(upstream, path);
+            loaded.inspect_err(|error| files.record(path, error, Flaw::Unloadable))
+        };
         let group =
             ServerGroup::with_client_cert(settings, Some(&mut client_cert), files, previous);
         let group = group.unwrap_or_else(|source| {
-            files.fail(Effect::SomeRefused, &source);
+            let reason = format!("{source}; its requests get 503 until the file is repaired");
+            files.fail(Effect::SomeRefused, &reason);
             errors.push(StartError::Upstream { upstream: settings.label(), source });
+            // A reload needs to know whether `tls-ca` is unusable too.
+            let anonymous = UpstreamSettings { client_cert: None, ..settings.clone() };
+            let _is_recorded = ServerGroup::with_client_cert(&anonymous, None, files, None);
             ServerGroup::empty()
         });
         for problem in files.take_problems() {
-            let entry = loader.client_certs.entry(format!("upstream {}", settings.label()).into());
+            let entry = loader.client_certs.entry(owner.clone());
             entry
                 .or_insert_with(|| SiteCertificates::new(Side::Client))
                 .file_problems

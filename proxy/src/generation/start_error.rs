@@ -134,6 +134,26 @@ pub enum StartError {
     /// A file that all sites share can't be used.
     #[error("{0}")]
     NewFile(String),
+    /// A new entry of `include` loads nothing, and a file that was included no longer is.
+    #[error(
+        "include: \"{pattern}\" matches no file with content, so {} would be dropped; all sites \
+         are served as before. Correct the pattern, or remove the old one in an edit of its own",
+        .dropped.display()
+    )]
+    EmptyInclude {
+        /// The new entry.
+        pattern: String,
+        /// One of the files.
+        dropped: PathBuf,
+    },
+    /// The new process of an upgrade can't use a file with which the running one serves.
+    #[error("{owner}: {reason}; the running process still serves it, so repair this first")]
+    Upgrade {
+        /// The site, upstream or table.
+        owner: String,
+        /// The file and the cause.
+        reason: String,
+    },
     /// TLS can't be set up.
     #[error("TLS: {0}")]
     Tls(rustls::Error),
@@ -176,6 +196,8 @@ impl StartError {
                 | Self::Traces(_)
                 | Self::Document(_)
                 | Self::ControlChanged
+                | Self::EmptyInclude { .. }
+                | Self::Upgrade { .. }
         )
     }
 }

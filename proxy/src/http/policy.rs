@@ -25,7 +25,7 @@ use crate::config::{
     Template, Timeouts, UpgradeProtocol,
 };
 use crate::file_io;
-use crate::file_loader::FileLoader;
+use crate::file_loader::{FileLoader, Role};
 use crate::http::compression::Compression;
 use crate::http::headers::{IdentityHeaders, RequestHead};
 use crate::http::respond::ForwardError;
@@ -317,7 +317,8 @@ pub(crate) fn error_pages(
     let Some(directory) = &site.error_pages else { return Ok(Arc::default()) };
     let failed =
         |error: io::Error| ErrorPageError { path: directory.clone(), reason: error.to_string() };
-    files.load(
+    files.load_as(
+        Role::Optional,
         directory,
         |directory| Ok(read_pages(directory)),
         |pages| pages.map_err(failed)?.map(Arc::new),

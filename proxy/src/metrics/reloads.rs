@@ -1,9 +1,11 @@
 //! Configuration reload metrics.
 
-use std::sync::Arc;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::{Collector, Metrics, Page};
+use crate::finding::{Finding, Kind};
 
 /// Reload results and the number of live generations.
 #[derive(Default)]
@@ -13,6 +15,14 @@ pub(crate) struct Reloads {
     /// Whether the last reload failed, or left out settings that need a restart.
     is_behind: AtomicU64,
     generations: AtomicU64,
+    causes: Mutex<Causes>,
+}
+
+#[derive(Default)]
+struct Causes {
+    /// The configuration file that is invalid or unreadable. Its error may quote a secret.
+    invalid: Option<PathBuf>,
+    failed_upgrade: Option<String>,
 }
 
 /// Counts a generation as live until dropped.
@@ -35,6 +45,7 @@ impl Reloads {
     pub(crate) fn succeeded(&self, needs_restart: bool) {
         self.succeeded.fetch_add(1, Relaxed);
         self.is_behind.store(needs_restart.into(), Relaxed);
+        self.causes().invalid = None;
     }
 
     /// Counts a reload of the running configuration, which leaves `is_behind` unchanged.
@@ -42,7 +53,8 @@ impl Reloads {
         self.succeeded.fetch_add(1, Relaxed);
     }
 
-    pub(crate) fn failed(&self) {
+    pub(crate) fn failed(&self, invalid: Option<PathBuf>) {
+        self.causes().invalid = invalid;
         self.failed.fetch_add(1, Relaxed);
         self.is_behind.store(1, Relaxed);
     }
@@ -55,6 +67,36 @@ impl Reloads {
     /// Whether the running configuration is older than the one on disk.
     pub(crate) fn is_behind(&self) -> bool {
         self.is_behind.load(Relaxed) != 0
+    }
+
+    /// Records a failed upgrade. Only a new process ends its finding.
+    pub(crate) fn upgrade_failed(&self, reason: String) {
+        self.causes().failed_upgrade = Some(reason);
+    }
+
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        let causes = self.causes();
+        let mut all = Vec::new();
+        if self.is_behind() {
+            let cause = match &causes.invalid {
+                Some(file) => format!(
+                    "{} is invalid or unreadable: all sites are served as before, but the next \
+                     start will fail",
+                    file.display()
+                ),
+                None => "the last reload failed, or some settings need a restart".to_owned(),
+            };
+            all.push(Finding::warning(Kind::ConfigBehind, "configuration", cause));
+        }
+        if let Some(reason) = &causes.failed_upgrade {
+            let cause = format!("the previous program keeps serving: {reason}");
+            all.push(Finding::warning(Kind::UpgradeFailed, "proxy", cause));
+        }
+        all
+    }
+
+    fn causes(&self) -> MutexGuard<'_, Causes> {
+        self.causes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

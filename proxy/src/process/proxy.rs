@@ -160,9 +160,15 @@ impl ProxyBuilder {
             inherited: from_predecessor,
             ..SharedResources::new(keys)?
         };
-        let required =
-            if inherited.predecessor.is_some() { Required::AllFiles } else { Required::OneSite };
+        let required = match (&inherited.predecessor, &inherited.inventory) {
+            (None, _) => Required::OneSite,
+            (Some(_), None) => Required::AllFiles,
+            (Some(_), Some(_)) => Required::Nothing,
+        };
         let generation = resources.generation(config, None, required)?;
+        if let Some(inventory) = inherited.inventory.take() {
+            inventory.check(config, &generation)?;
+        }
         generation.upstreams.restore(&inherited.servers);
         generation.upstreams.set_endpoints(&controlled.endpoints);
         let count = worker_count(config);

@@ -16,12 +16,14 @@ use tokio::sync::{mpsc, watch};
 
 use crate::capacity::Capacity;
 use crate::config::{Config, Document, ListenerKind, ProxySettings};
-use crate::generation::{Generation, Held, Reloaded, Required, SharedResources, StartError};
+use crate::generation::{
+    Generation, Held, Inventory, Rehearsal, Reloaded, Required, SharedResources, StartError,
+};
 use crate::quic::Port;
 use crate::upstream::EndpointMap;
 use crate::worker::{CloseSignal, WorkerCommand, listener};
 
-pub(crate) use query::query_proxy;
+pub(crate) use query::{query_proxy, rehearse_reload, serves_certificate};
 pub(crate) use request::request_reload;
 pub(crate) use trigger::{Backoff, WatchedConfig, watch_config};
 
@@ -68,7 +70,8 @@ struct State {
     initial: Config,
     /// The running configuration, without the controller's part, whose text is much smaller.
     current: Config,
-    /// The whole configuration that is served instead, while settings are `held` back.
+    /// The configuration that is served, if it differs from `current` in a way that the next reload
+    /// has to know.
     effective: Option<Config>,
     held: BTreeSet<Held>,
     /// Whether the last configuration that was offered became `current`.
@@ -122,7 +125,7 @@ impl Reloader {
             document_files: Mutex::new(trigger::document_files(&initial, combined)),
             state: Mutex::new(State {
                 current: initial.clone(),
-                effective: None,
+                effective: combined.filter(|_| may_name_files(&initial)).cloned(),
                 held: BTreeSet::new(),
                 is_applied: true,
                 initial,
@@ -137,8 +140,8 @@ impl Reloader {
     /// sites, certificates, timeouts, limits and addresses. Requests in flight and tunnels are not
     /// affected, and connecting clients are not dropped.
     ///
-    /// A setting whose file can't be used keeps its last working value. If it has none, only the
-    /// site or route that uses the file fails.
+    /// A site that names an unusable file is served as before, unless the edit changes another of
+    /// its restrictions. Then the requests that depend on the file are refused.
     ///
     /// Blocks while loading files. Returns the changed configuration keys that take effect
     /// only after a restart.
@@ -220,6 +223,47 @@ impl Reloader {
         !self.inner.state().held.is_empty()
     }
 
+    /// Returns the files and directories for which edits wait.
+    fn awaited_files(&self) -> Vec<PathBuf> {
+        let state = self.inner.state();
+        let mut paths: Vec<_> = state.held.iter().filter_map(|it| it.path.clone()).collect();
+        if let Some(effective) = &state.effective {
+            let Config { limits, acme, .. } = &state.current;
+            if limits.buffer_dir != effective.limits.buffer_dir {
+                paths.extend(limits.buffer_dir.clone());
+            }
+            if acme.state_dir != effective.acme.state_dir {
+                paths.push(acme.state_dir.clone());
+            }
+        }
+        paths
+    }
+
+    /// Returns the state of the files, for the new process of an upgrade.
+    pub(crate) fn inventory(&self) -> Inventory {
+        let state = self.inner.state();
+        Inventory::new(state.effective.as_ref().unwrap_or(&state.current), &self.generation())
+    }
+
+    /// Predicts a reload after the configuration file has been given this text. Returns `None` if
+    /// the text is invalid, or meant for another proxy. Blocks.
+    fn rehearse(&self, text: &str) -> Option<Rehearsal> {
+        let (running, generation) = self.served();
+        let mut wanted = Config::load_text(running.file.as_deref()?, text).ok()?;
+        if let Some(document) = self.controlled().document {
+            wanted = wanted.with_document(&document).ok()?;
+        }
+        if !wanted.listeners().any(|new| running.listeners().any(|old| old == new)) {
+            return None;
+        }
+        // The rehearsal must leave no trace in the metrics or the rate limits.
+        let resources = SharedResources::new(Arc::clone(&self.resources().keys)).ok()?;
+        Some(resources.rehearse(&wanted, &running, &generation).unwrap_or_else(|error| {
+            let held = vec![("include".to_owned(), error.to_string())];
+            Rehearsal { held, ..Rehearsal::default() }
+        }))
+    }
+
     /// Returns the generation that serves new connections and requests.
     pub(crate) fn generation(&self) -> Arc<Generation> {
         Arc::clone(&self.inner.generation.borrow())
@@ -275,9 +319,10 @@ impl Reloader {
         self.inner.close(address, &std::sync::mpsc::channel().0);
     }
 
-    /// Counts a reload that failed because the file could not be loaded.
-    fn count_failure(&self) {
-        self.inner.resources.metrics.reloads.failed();
+    /// Counts a reload that failed because the file could not be loaded. `invalid` is the file with
+    /// which the proxy would not start.
+    fn count_failure(&self, invalid: Option<PathBuf>) {
+        self.inner.resources.metrics.reloads.failed(invalid);
     }
 }
 
@@ -304,7 +349,7 @@ impl Inner {
             Ok(_) if is_same_config => self.resources.metrics.reloads.files_reloaded(),
             Ok(restart) => self.resources.metrics.reloads.succeeded(!restart.is_empty()),
             Err(_) if attempt == Attempt::First && !is_same_config => {
-                self.resources.metrics.reloads.failed();
+                self.resources.metrics.reloads.failed(None);
             }
             Err(_) => {}
         }
@@ -326,21 +371,9 @@ impl Inner {
         let combined = combined.transpose().map_err(StartError::Document)?;
         let config = combined.as_ref().unwrap_or(&local);
         let previous = Arc::clone(&self.generation.borrow());
-        let is_edit = !matches!(required, Required::Nothing);
-        let Reloaded { generation, effective, held } = if let Some(running) = &state.effective {
-            self.resources.reload(config, running, &previous, required)?
-        } else if is_edit || config.lacks_load_balancers() {
-            let mut running = document.as_ref().and_then(|it| state.current.with_document(it).ok());
-            if let Some(running) = &mut running {
-                // Adding the document has read these files again.
-                running.forwarded_files.clone_from(&state.current.forwarded_files);
-            }
-            let running = running.as_ref().unwrap_or(&state.current);
-            self.resources.reload(config, running, &previous, required)?
-        } else {
-            let generation = self.resources.generation(config, Some(&previous), required)?;
-            Reloaded { generation, effective: None, held: BTreeSet::new() }
-        };
+        let running = state.effective.as_ref().unwrap_or(&state.current);
+        let Reloaded { generation, effective, held } =
+            self.resources.reload(config, running, &previous, required)?;
         if attempt == Attempt::Retry && !held.is_empty() && held == state.held && state.is_applied {
             return Ok(needs_restart(&state.initial, &local));
         }
@@ -404,8 +437,8 @@ impl Inner {
         let _ = closing.recv_timeout(CLOSE_TIMEOUT);
         state.listening = listening;
         let restart = needs_restart(&state.initial, &local);
+        state.effective = effective.or(combined.filter(|_| may_name_files(&local)));
         state.current = local;
-        state.effective = effective;
         state.held = held;
         Ok(restart)
     }
@@ -445,6 +478,12 @@ impl Inner {
         // Sending fails only if the worker has exited, in which case the proxy is draining.
         let _ = self.workers[worker].send(command);
     }
+}
+
+/// Whether any site can depend on a local file. Otherwise the combination with a controller's
+/// document, which is large, is not needed again.
+fn may_name_files(local: &Config) -> bool {
+    !local.sites.is_empty() || local.default_settings.is_some()
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

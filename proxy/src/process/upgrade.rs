@@ -24,6 +24,7 @@ pub(crate) use predecessor::Predecessor;
 pub(crate) use successor::Program;
 
 use crate::certs::retained::RetainedChain;
+use crate::generation::Inventory;
 use crate::quic::Port;
 use crate::upstream::SavedServers;
 use crate::worker::listener;
@@ -53,6 +54,10 @@ const UPGRADE_UDP_VAR: &str = "HSM_PROXY_UPGRADE_UDP";
 const UPGRADE_SERVERS_VAR: &str = "HSM_PROXY_UPGRADE_SERVERS";
 const SERVERS: u8 = b'S';
 
+/// If this variable holds the parent's PID, [`FILES`] follows, with a file of its [`Inventory`].
+const UPGRADE_FILES_VAR: &str = "HSM_PROXY_UPGRADE_FILES";
+const FILES: u8 = b'F';
+
 /// Sent by the new process once it accepts connections.
 const READY: u8 = b'R';
 
@@ -65,6 +70,8 @@ pub(crate) struct Inherited {
     /// Certificates to serve instead of those on disk.
     pub(crate) retained: Vec<RetainedChain>,
     pub(crate) servers: SavedServers,
+    /// `None` if the previous process is too old to send it.
+    pub(crate) inventory: Option<Inventory>,
     /// The previous process, to be notified when this one is ready.
     pub(crate) predecessor: Option<Predecessor>,
 }
@@ -87,7 +94,10 @@ impl Inherited {
                 if is_sent(UPGRADE_UDP_VAR) { predecessor.udp_sockets()? } else { Vec::new() };
             let servers = is_sent(UPGRADE_SERVERS_VAR).then(|| predecessor.servers());
             let servers = servers.transpose()?.unwrap_or_default();
-            return Ok(Self { listeners, udp, retained, servers, predecessor: Some(predecessor) });
+            let inventory =
+                if is_sent(UPGRADE_FILES_VAR) { predecessor.inventory()? } else { None };
+            let predecessor = Some(predecessor);
+            return Ok(Self { listeners, udp, retained, servers, inventory, predecessor });
         }
         let mut descriptors = ListenFd::from_env();
         let mut listeners = Vec::new();

@@ -10,11 +10,11 @@ use super::routes::{Route, RouteEntry, Routes};
 use super::{Site, Upstream};
 use crate::access::{AccessControl, PasswordLoader};
 use crate::config::{
-    Config, Destination, Handling, Rate, RateLimit, Restrictions, RouteOrder, RouteRule,
-    SiteSettings,
+    Config, Destination, ForwardedFile, Handling, Rate, RateLimit, Restrictions, RouteOrder,
+    RouteRule, SiteSettings,
 };
-use crate::file_loader::{Effect, FileLoader};
-use crate::files::{ExposedFiles, FileServer};
+use crate::file_loader::{Effect, FileLoader, Flaw};
+use crate::files::{ExposedFiles, FileServer, RootOwner};
 use crate::header_name::FoldedName;
 use crate::http::headers::IdentityHeaders;
 use crate::http::policy::{HttpPolicy, error_pages};
@@ -52,6 +52,7 @@ impl SiteBuilder<'_> {
         settings: &SiteSettings,
     ) -> Result<(), PatternError> {
         let name = settings.name();
+        self.files.set_owner(Some(name));
         site.unique_name = (name != settings.first_host()).then(|| name.into());
         site.listen.clone_from(&settings.listen);
         site.upstream = self.site_upstream(settings);
@@ -77,7 +78,7 @@ impl SiteBuilder<'_> {
         site.identity_headers = self.identity_headers(settings);
         site.has_tls = settings.has_tls();
         let handling = Arc::new(settings.handling());
-        let routes = if self.config.lacks_load_balancers() {
+        let routes = if self.unknown_load_balancers().next().is_some() {
             let rules: Vec<_> = self.rules.iter().map(|rule| for_all_clients(rule)).collect();
             SiteBuilder { rules: &rules, ..self }.routes(settings, &handling)?
         } else {
@@ -120,7 +121,8 @@ impl SiteBuilder<'_> {
 
     fn policy(self, settings: &SiteSettings) -> HttpPolicy {
         let pages = error_pages(settings, self.files).inspect_err(|error| {
-            self.files.fail(Effect::Substituted, &format_args!("error-pages: {error}"));
+            let reason = format!("error-pages: {error}; the built-in pages are used");
+            self.files.warn(Effect::Substituted, &reason);
         });
         HttpPolicy::new(settings, pages.unwrap_or_default())
     }
@@ -128,10 +130,34 @@ impl SiteBuilder<'_> {
     fn access(self, settings: &SiteSettings) -> Option<Box<AccessControl>> {
         let mut access =
             AccessControl::from_settings(settings, self.upstreams, self.passwords, self.files)?;
-        if self.config.lacks_load_balancers() {
+        // Streams have no forwarded headers.
+        if settings.stream.is_none() && access.uses_addresses() && !self.require_load_balancers() {
             access.distrust_addresses();
         }
         Some(access)
+    }
+
+    /// Returns each unusable `accept-forwarded-file` whose previous networks this site can't use.
+    fn unknown_load_balancers(&self) -> impl Iterator<Item = &ForwardedFile> {
+        let unusable = self.config.forwarded_files.iter().filter(|it| it.problem.is_some());
+        unusable.filter(|it| it.networks.is_empty() || !self.files.may_reuse(&it.path))
+    }
+
+    /// Returns whether the addresses of clients are known. If not, reports the files.
+    fn require_load_balancers(self) -> bool {
+        let mut are_known = true;
+        for ForwardedFile { path, problem, .. } in self.unknown_load_balancers() {
+            let problem = problem.as_deref().unwrap_or_default();
+            self.files.record(path, &problem, Flaw::Unloadable);
+            let reason = format!(
+                "{problem}; `auth-exempt` is off, and where it checks addresses, the site answers \
+                 503 until {} is repaired",
+                path.display()
+            );
+            self.files.fail(Effect::SomeRefused, &reason);
+            are_known = false;
+        }
+        are_known
     }
 
     fn routes(self, site: &SiteSettings, of_site: &Arc<Handling>) -> Result<Routes, PatternError> {
@@ -141,7 +167,7 @@ impl SiteBuilder<'_> {
         for rule in self.rules {
             let settings = rule.apply(&inherited);
             let upstream = match rule.to {
-                Some(_) => self.upstream(&settings),
+                Some(_) => self.upstream(&settings, RootOwner::Route),
                 None => self.site_upstream(&settings),
             };
             let rewrite = rule.rewrite().map(Into::into);
@@ -152,7 +178,7 @@ impl SiteBuilder<'_> {
             entry.handling = (!rule.reroute).then(|| shared.unwrap_or_else(|| Arc::new(handling)));
             entry.policy.insert(self.policy(&settings)).restores_prefix = rule.restore_prefix;
             entry.access = self.access(&settings);
-            if self.config.lacks_load_balancers() && !rule.match_clients.is_empty() {
+            if !rule.match_clients.is_empty() && !self.require_load_balancers() {
                 entry.access = Some(AccessControl::without_address());
             }
             entry.serves_plain = settings.serves_plain();
@@ -195,19 +221,26 @@ impl SiteBuilder<'_> {
     }
 
     fn site_upstream(self, settings: &SiteSettings) -> Upstream {
-        self.handler.cloned().map_or_else(|| self.upstream(settings), Upstream::Handler)
+        self.handler
+            .cloned()
+            .map_or_else(|| self.upstream(settings, RootOwner::Site), Upstream::Handler)
     }
 
     #[deny(clippy::wildcard_enum_match_arm)]
-    fn upstream(self, settings: &SiteSettings) -> Upstream {
+    fn upstream(self, settings: &SiteSettings, owner: RootOwner) -> Upstream {
         match &settings.to {
             Destination::Redirect(redirect) => {
                 Upstream::Handler(Handler::redirect(redirect.clone()))
             }
             Destination::Respond(status) => Upstream::Handler(Handler::fixed(*status, settings)),
             Destination::Files(root) => {
-                let server =
-                    FileServer::new(root, settings, self.upstreams, self.files, self.exposed);
+                let server = FileServer::new(
+                    (root, owner),
+                    settings,
+                    self.upstreams,
+                    self.files,
+                    self.exposed,
+                );
                 Upstream::Handler(Handler::files(server))
             }
             Destination::Server(_) | Destination::Upstream(_) => {

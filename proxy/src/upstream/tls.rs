@@ -14,7 +14,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::config::{TlsName, UpstreamProtocol, UpstreamSettings};
-use crate::file_loader::FileLoader;
+use crate::file_loader::{FileLoader, Role};
 use crate::http::authority::without_brackets;
 use crate::outgoing::trust::{
     ServerVerifier, TrustError, anchors, no_anchors_error, parse_anchors, with_advice,
@@ -185,7 +185,12 @@ fn load_anchors(
     // Not a real path, since the location depends on the system.
     let store = Path::new("the system's trust store");
     let failed = |source| TrustError::File { path: store.to_owned(), source };
-    files.load(store, |_| Ok(anchors(None)), |anchors| usable(anchors.map_err(failed)??))
+    files.load_as(
+        Role::Independent,
+        store,
+        |_| Ok(anchors(None)),
+        |anchors| usable(anchors.map_err(failed)??),
+    )
 }
 
 #[cfg(test)]

@@ -16,238 +16,247 @@ pub(super) mod prelude {
 
 /// Passes a struct, followed by the table, to a macro that adds a field for each row.
 ///
-/// A row is `key: [attributes] TYPE => [attributes] OVERRIDE, rule;`. `TYPE` is the field of a
-/// site, and `OVERRIDE` that of a route and of the defaults. `rule` is the function in this module
-/// that applies the one to the other. Attributes above the row, and its comment, apply to both.
+/// A row is `key: [attributes] TYPE => [attributes] OVERRIDE, rule, change;`. `TYPE` is the field
+/// of a site, and `OVERRIDE` that of a route and of the defaults. `rule` is the function in this
+/// module that applies the one to the other. `change` is the [`Change`](super::Change) that an edit
+/// of the key is. Attributes above the row, and its comment, apply to both.
 macro_rules! http_settings {
     ($generate:ident, $($item:tt)*) => { $generate! {
         { $($item)* }
 
         /// Whether requests without TLS are redirected to HTTPS, which is the default, or served.
-        plain: [#[serde(default)]] Plain => [] Option<Plain>, replace;
+        plain: [#[serde(default)]] Plain => [] Option<Plain>, replace, Restriction;
 
         /// The body of a `respond:` destination. It may contain variables.
-        body: [] Option<Template> => [] Option<Template>, replace_optional;
+        body: [] Option<Template> => [] Option<Template>, replace_optional, Harmless;
 
         /// The files that a `files:` destination serves for a directory, in order of preference.
         index: [#[serde(default = "static_files::default_index")]
                 #[serde(deserialize_with = "static_files::index")]] Vec<String>
             => [#[serde(default, deserialize_with = "static_files::optional_index")]]
-                Option<Vec<String>>, replace;
+                Option<Vec<String>>, replace, Restriction;
 
         /// The paths that a `files:` destination tries in order, like "$uri.html". One with a final
         /// slash is a directory. Defaults to "$uri" and "$uri/".
         try_files: [#[serde(default, deserialize_with = "static_files::try_files")]] Vec<Template>
             => [#[serde(default, deserialize_with = "static_files::optional_try_files")]]
-                Option<Vec<Template>>, replace;
+                Option<Vec<Template>>, replace, Harmless;
 
         /// The answer if a file does not exist: a page below the root, like "/index.html", a
         /// server, or the name of an `[[upstream]]`.
-        fallback: [] Option<Fallback> => [] Option<Fallback>, replace_optional;
+        fallback: [] Option<Fallback> => [] Option<Fallback>, replace_optional, Harmless;
 
         /// Whether to serve `FILE.br`, `FILE.zst` or `FILE.gz` to clients that accept them.
-        precompressed: [#[serde(default = "default_true")]] bool => [] Option<bool>, replace;
+        precompressed: [#[serde(default = "default_true")]] bool
+            => [] Option<bool>, replace, Harmless;
 
         /// Whether to serve names that start with a dot. `.well-known` is always served.
-        dotfiles: [#[serde(default)]] bool => [] Option<bool>, replace;
+        dotfiles: [#[serde(default)]] bool => [] Option<bool>, replace, Restriction;
 
         /// The types of files, as "html svg: text/plain", besides inherited ones. The last entry
         /// for an extension applies. "*" stands for all others, and replaces the built-in types.
         /// The entry "nginx" stands for nginx's stock table.
         #[serde(default)]
-        media_types: [] Vec<MediaType> => [] Vec<MediaType>, extend;
+        media_types: [] Vec<MediaType> => [] Vec<MediaType>, extend, Harmless;
 
         /// Whether the upstream gets the request's body.
-        forward_body: [#[serde(default = "default_true")]] bool => [] Option<bool>, replace;
+        forward_body: [#[serde(default = "default_true")]] bool
+            => [] Option<bool>, replace, Restriction;
 
         /// Whether to receive a request's whole body before the upstream is contacted.
-        buffer_requests: [#[serde(default)]] bool => [] Option<bool>, replace;
+        buffer_requests: [#[serde(default)]] bool => [] Option<bool>, replace, Harmless;
 
         /// Whether to read responses ahead of slow clients, to free the upstream.
-        buffer_responses: [#[serde(default)]] bool => [] Option<bool>, replace;
+        buffer_responses: [#[serde(default)]] bool => [] Option<bool>, replace, Harmless;
 
         /// Networks whose clients are admitted. If it is set, all other clients get 403.
         #[serde(default, deserialize_with = "access::networks")]
-        allow: [] Option<Vec<Network>> => [] Option<Vec<Network>>, replace_optional;
+        allow: [] Option<Vec<Network>> => [] Option<Vec<Network>>, replace_optional, Restriction;
 
         /// Networks whose clients get 403. The most specific network of `allow` and `deny` decides.
         #[serde(default, deserialize_with = "access::networks")]
-        deny: [] Option<Vec<Network>> => [] Option<Vec<Network>>, replace_optional;
+        deny: [] Option<Vec<Network>> => [] Option<Vec<Network>>, replace_optional, Restriction;
 
         /// The first file of `allow-file`, which parsing moves here from `more_allow_files`.
         #[serde(skip)]
-        allow_file: [] Option<PathBuf> => [] Option<PathBuf>, replace_optional;
+        allow_file: [] Option<PathBuf> => [] Option<PathBuf>, replace_optional, Restriction;
 
         /// One or more files with more networks for `allow`, one on each line.
         #[serde(rename = "allow-file", default, deserialize_with = "super::files::lists")]
         #[schemars(with = "super::host::OneOrMore")]
-        more_allow_files: [] Vec<PathBuf> => [] Vec<PathBuf>, extend;
+        more_allow_files: [] Vec<PathBuf> => [] Vec<PathBuf>, extend, Restriction;
 
         /// The first file of `deny-file`, which parsing moves here from `more_deny_files`.
         #[serde(skip)]
-        deny_file: [] Option<PathBuf> => [] Option<PathBuf>, replace_optional;
+        deny_file: [] Option<PathBuf> => [] Option<PathBuf>, replace_optional, Restriction;
 
         /// One or more files with more networks for `deny`, one on each line.
         #[serde(rename = "deny-file", default, deserialize_with = "super::files::lists")]
         #[schemars(with = "super::host::OneOrMore")]
-        more_deny_files: [] Vec<PathBuf> => [] Vec<PathBuf>, extend;
+        more_deny_files: [] Vec<PathBuf> => [] Vec<PathBuf>, extend, Restriction;
 
         /// Networks whose clients skip `basic-auth` and `forward-auth`, but not `allow` and `deny`.
         #[serde(default, deserialize_with = "access::networks")]
-        auth_exempt: [] Option<Vec<Network>> => [] Option<Vec<Network>>, replace_optional;
+        auth_exempt: [] Option<Vec<Network>>
+            => [] Option<Vec<Network>>, replace_optional, Restriction;
 
         /// The pages of other origins that may read responses, or "off".
         #[schemars(with = "Option<cors::CorsOrOff>")]
         cors: [#[serde(default, deserialize_with = "cors::unless_off")]] Option<Box<Cors>>
             => [#[serde(default, deserialize_with = "cors::override_or_off")]]
-                Option<Option<Box<Cors>>>, replace;
+                Option<Option<Box<Cors>>>, replace, Restriction;
 
         /// Where requests are logged: a file, "stdout", "stderr", "off", or "on" for `log.access`.
-        access_log: [#[serde(default)]] LogTarget => [] Option<LogTarget>, replace;
+        access_log: [#[serde(default)]] LogTarget => [] Option<LogTarget>, replace, Harmless;
 
         /// An htpasswd file with the users who are admitted, or "off".
         basic_auth: [#[serde(default, deserialize_with = "access::unless_off")]] Option<PathBuf>
             => [#[serde(default, deserialize_with = "access::override_or_off")]
-                #[schemars(with = "Option<String>")]] Option<Option<PathBuf>>, replace;
+                #[schemars(with = "Option<String>")]] Option<Option<PathBuf>>, replace, Restriction;
 
         /// The name that the password prompt shows. Defaults to "Restricted".
-        basic_auth_realm: [] Option<Realm> => [] Option<Realm>, replace_optional;
+        basic_auth_realm: [] Option<Realm> => [] Option<Realm>, replace_optional, Harmless;
 
         /// The URL of a service that is asked about each request, or "off".
         forward_auth: [#[serde(default, deserialize_with = "access::unless_off")]]
                 Option<AuthService>
             => [#[serde(default, deserialize_with = "access::override_or_off")]
-                #[schemars(with = "Option<String>")]] Option<Option<AuthService>>, replace;
+                #[schemars(with = "Option<String>")]] Option<Option<AuthService>>,
+                replace, Restriction;
 
         /// Headers that are copied from the service's response to the request. Clients can't set
         /// them.
         forward_auth_headers: [#[serde(default)]] Vec<CopiedHeader>
-            => [] Option<Vec<CopiedHeader>>, replace;
+            => [] Option<Vec<CopiedHeader>>, replace, Restriction;
 
         /// Where clients are sent if the service answers 401, or "off". It may contain variables.
         forward_auth_redirect: [#[serde(default, deserialize_with = "access::unless_off")]]
                 Option<Template>
             => [#[serde(default, deserialize_with = "access::override_or_off")]
-                #[schemars(with = "Option<String>")]] Option<Option<Template>>, replace;
+                #[schemars(with = "Option<String>")]] Option<Option<Template>>,
+                replace, Restriction;
 
         /// Maximum request rate of all clients combined, like "500/s". Unlimited by default. A
         /// route's limit applies in addition to its site's.
-        max_requests: [] Option<Rate> => [] Option<Rate>, replace_optional;
+        max_requests: [] Option<Rate> => [] Option<Rate>, replace_optional, Restriction;
 
         /// Maximum request rates for each client, or for each value of another key.
         rate_limits: [#[serde(default, deserialize_with = "rate_limit::list")]] Vec<RateLimit>
             => [#[serde(default, deserialize_with = "rate_limit::optional_list")]]
-                Option<Vec<RateLimit>>, replace;
+                Option<Vec<RateLimit>>, replace, Restriction;
 
         /// Maximum request body size in bytes. Defaults to `limits.body-bytes`.
         #[serde(default, with = "units::optional_size")]
         #[schemars(with = "Option<units::Size>")]
-        body_bytes: [] Option<usize> => [] Option<usize>, replace_optional;
+        body_bytes: [] Option<usize> => [] Option<usize>, replace_optional, Restriction;
 
         /// How long a request or response body may make no progress. Defaults to `timeouts.stall`.
         #[schemars(with = "Option<units::Duration>")]
         stall: [#[serde(default, with = "units::optional_duration")]] Option<Duration>
             => [#[serde(default, deserialize_with = "site::timeout")]]
-                Option<Duration>, replace_optional;
+                Option<Duration>, replace_optional, Harmless;
 
         /// Time from the end of a request to the upstream's response head. Defaults to
         /// `timeouts.upstream-response`, or to `stall` if that is longer.
         #[serde(default, deserialize_with = "site::timeout")]
         #[schemars(with = "Option<units::Duration>")]
-        upstream_response: [] Option<Duration> => [] Option<Duration>, replace_optional;
+        upstream_response: [] Option<Duration> => [] Option<Duration>, replace_optional, Harmless;
 
         /// Time from the start of the upstream request to the end of its response. Unlimited by
         /// default.
         #[serde(default, deserialize_with = "site::timeout")]
         #[schemars(with = "Option<units::Duration>")]
-        exchange_timeout: [] Option<Duration> => [] Option<Duration>, replace_optional;
+        exchange_timeout: [] Option<Duration> => [] Option<Duration>, replace_optional, Harmless;
 
         /// Idle timeout of WebSockets and other upgraded connections. Defaults to `timeouts.idle`,
         /// or to `stall` if that is longer.
         #[serde(default, deserialize_with = "site::timeout")]
         #[schemars(with = "Option<units::Duration>")]
-        tunnel_idle: [] Option<Duration> => [] Option<Duration>, replace_optional;
+        tunnel_idle: [] Option<Duration> => [] Option<Duration>, replace_optional, Harmless;
 
         /// The value of `Strict-Transport-Security` on every response, or "off".
         hsts: [#[serde(default, deserialize_with = "site::hsts")]] Option<Hsts>
             => [#[serde(default, deserialize_with = "site::override_hsts")]
-                #[schemars(with = "Option<String>")]] Option<Option<Hsts>>, replace;
+                #[schemars(with = "Option<String>")]] Option<Option<Hsts>>, replace, Harmless;
 
         /// Headers added to every response, as "Name: value", besides inherited ones of other
         /// names. They replace upstream headers of the same name, except for `Set-Cookie`, `Vary`
         /// and `Link`. Values may contain variables. "on-success Name: value" is not sent with
         /// errors or to refused clients.
         #[serde(default)]
-        add_headers: [] Vec<AddedField> => [] Vec<AddedField>, extend;
+        add_headers: [] Vec<AddedField> => [] Vec<AddedField>, extend, Harmless;
 
         /// Like `add-headers`, but upstream headers of the same name are kept.
         #[serde(default)]
-        append_headers: [] Vec<AddedField> => [] Vec<AddedField>, extend;
+        append_headers: [] Vec<AddedField> => [] Vec<AddedField>, extend, Harmless;
 
         /// Headers removed from every response. A route also removes those that its site adds.
         #[serde(default)]
-        remove_headers: [] Vec<RemovedField> => [] Vec<RemovedField>, extend;
+        remove_headers: [] Vec<RemovedField> => [] Vec<RemovedField>, extend, Restriction;
 
         /// Headers added to every upstream request, as "Name: value", besides inherited ones of
         /// other names. They replace client headers of the same name. Values may contain variables,
         /// like `$remote_addr`.
         #[serde(default)]
-        add_request_headers: [] Vec<AddedField> => [] Vec<AddedField>, extend;
+        add_request_headers: [] Vec<AddedField> => [] Vec<AddedField>, extend, Restriction;
 
         /// Like `add-request-headers`, but client headers of the same name are kept.
         #[serde(default)]
-        append_request_headers: [] Vec<AddedField> => [] Vec<AddedField>, extend;
+        append_request_headers: [] Vec<AddedField> => [] Vec<AddedField>, extend, Restriction;
 
         /// Headers removed from every upstream request. A route also removes those that its site
         /// adds.
         #[serde(default)]
-        remove_request_headers: [] Vec<RemovedField> => [] Vec<RemovedField>, extend;
+        remove_request_headers: [] Vec<RemovedField> => [] Vec<RemovedField>, extend, Restriction;
 
         /// The `Host` header of upstream requests, unless an `[[upstream]]` has its own: a host,
         /// which may contain variables; "$proxy_host" for that of `to`; or "off" for the client's.
         host_header: [#[serde(default, deserialize_with = "access::unless_off")]]
                 Option<HostTemplate>
             => [#[serde(default, deserialize_with = "access::override_or_off")]
-                #[schemars(with = "Option<String>")]] Option<Option<HostTemplate>>, replace;
+                #[schemars(with = "Option<String>")]] Option<Option<HostTemplate>>,
+                replace, Restriction;
 
         /// Whether to rewrite references to the upstream's address, or to the site without HTTPS,
         /// in response headers so that they point to the site.
-        rewrite_location: [#[serde(default = "default_true")]] bool => [] Option<bool>, replace;
+        rewrite_location: [#[serde(default = "default_true")]] bool
+            => [] Option<bool>, replace, Harmless;
 
         /// Whether to rewrite WebDAV's `Destination` header to the upstream's scheme.
-        rewrite_destination: [#[serde(default)]] bool => [] Option<bool>, replace;
+        rewrite_destination: [#[serde(default)]] bool => [] Option<bool>, replace, Harmless;
 
         /// Attributes for the upstream's cookies, as "NAME: Secure; SameSite=Lax". "*" stands for
         /// any name. The first matching entry applies.
         cookie_attributes: [#[serde(default)]] Vec<CookieAttributes>
-            => [] Option<Vec<CookieAttributes>>, replace;
+            => [] Option<Vec<CookieAttributes>>, replace, Restriction;
 
         /// Replacements for the start of the `Path` of the upstream's cookies, as "/app/: /". The
         /// first matching entry applies.
-        cookie_paths: [#[serde(default)]] Vec<CookiePath> => [] Option<Vec<CookiePath>>, replace;
+        cookie_paths: [#[serde(default)]] Vec<CookiePath>
+            => [] Option<Vec<CookiePath>>, replace, Restriction;
 
         /// Directory with pages like `502.html` for errors of this proxy.
-        error_pages: [] Option<PathBuf> => [] Option<PathBuf>, replace_optional;
+        error_pages: [] Option<PathBuf> => [] Option<PathBuf>, replace_optional, Harmless;
 
         /// Statuses for which the upstream's response is replaced by the page in `error-pages`.
         intercept_errors: [#[serde(default)]] Vec<ErrorStatus>
-            => [] Option<Vec<ErrorStatus>>, replace;
+            => [] Option<Vec<ErrorStatus>>, replace, Restriction;
 
         /// Protocols that clients may switch to besides WebSockets, like "tcp" or "SPDY/3.1".
         /// "*" stands for all that may be listed.
         upgrades: [#[serde(default)]] Vec<UpgradeProtocol>
-            => [] Option<Vec<UpgradeProtocol>>, replace;
+            => [] Option<Vec<UpgradeProtocol>>, replace, Restriction;
 
         /// Content codings for responses, in order of preference. If empty, compression is
         /// disabled.
-        compress: [#[serde(default)]] Vec<Coding> => [] Option<Vec<Coding>>, replace;
+        compress: [#[serde(default)]] Vec<Coding> => [] Option<Vec<Coding>>, replace, Harmless;
 
         /// Minimum size of a response to compress, in bytes.
         // Shorter responses fit into one packet: compressing costs more than it saves.
         compress_min_size: [#[serde(default = "units::number::<1024, usize>", with = "units::size")]
                 #[schemars(with = "units::Size")]] usize
             => [#[serde(default, with = "units::optional_size")]
-                #[schemars(with = "Option<units::Size>")]] Option<usize>, replace;
+                #[schemars(with = "Option<units::Size>")]] Option<usize>, replace, Harmless;
     }};
 }
 
@@ -256,7 +265,7 @@ macro_rules! site_struct {
     (
         { $(#[$($outer:tt)*])* $vis:vis struct $name:ident { $($fields:tt)* } }
         $($(#[$($both:tt)*])* $key:ident: [$($own:tt)*] $kind:ty
-            => $other:tt $unused:ty, $rule:ident;)*
+            => $other:tt $unused:ty, $rule:ident, $class:ident;)*
     ) => {
         $(#[$($outer)*])*
         $vis struct $name {
@@ -271,7 +280,7 @@ macro_rules! override_struct {
     (
         { $(#[$($outer:tt)*])* $vis:vis struct $name:ident { $($fields:tt)* } }
         $($(#[$($both:tt)*])* $key:ident: $other:tt $unused:ty
-            => [$($own:tt)*] $kind:ty, $rule:ident;)*
+            => [$($own:tt)*] $kind:ty, $rule:ident, $class:ident;)*
     ) => {
         $(#[$($outer)*])*
         #[allow(clippy::option_option, reason = "\"off\" differs from an absent key")]

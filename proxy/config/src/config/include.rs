@@ -1,6 +1,6 @@
 //! The `include` key, which adds the tables of other files to a configuration.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::fmt;
 use std::io;
 use std::path::{Component, Path, PathBuf};
@@ -98,23 +98,33 @@ impl Include {
     }
 }
 
-/// Reads the files that `main` includes, each of them once.
-pub(super) fn read(includes: &[Include], main: &Source) -> Result<Vec<Source>, ConfigError> {
+impl fmt::Display for Include {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.directory.join(self.name.as_str()).display())
+    }
+}
+
+/// Reads the files that `main` includes, each of them once, and sets `config.empty_includes`.
+pub(super) fn read(config: &mut Config, main: &Source) -> Result<Vec<Source>, ConfigError> {
     let error = |message: String| {
         Violation::at_top_level("include", message).into_error(std::slice::from_ref(main))
     };
     let mut sources = Vec::new();
-    let mut seen = HashSet::new();
+    let mut has_content = HashMap::new();
     let mut size = main.text.len();
-    for include in includes {
+    for include in &config.include {
         let path = main.path.as_deref();
         let path = path.ok_or_else(|| error("include works only in a file".to_owned()))?;
         let files = include.files(path).map_err(|reason| {
             let directory = include.directory(path);
             error(format!("include: can't list the directory {}: {reason}", directory.display()))
         })?;
-        for file in files.into_iter().filter(|file| seen.insert(file.clone())) {
-            let source = Source::read(&file)?;
+        for file in &files {
+            if has_content.contains_key(file) {
+                continue;
+            }
+            let source = Source::read(file)?;
+            has_content.insert(file.clone(), !source.text.is_empty());
             size += source.text.len();
             if sources.len() == MAX_FILES || size > keycore_files::MAX_CONFIG_FILE {
                 return Err(error(format!(
@@ -124,6 +134,9 @@ pub(super) fn read(includes: &[Include], main: &Source) -> Result<Vec<Source>, C
                 )));
             }
             sources.push(source);
+        }
+        if !files.iter().any(|file| has_content[file]) {
+            config.empty_includes.push(include.clone());
         }
     }
     Ok(sources)

@@ -23,6 +23,7 @@ pub use path::PathMatch;
 pub use path::{InvalidRoutePath, RoutePath};
 
 use super::Config;
+use super::change::{Change, compare_with_http_settings};
 use super::destination::Destination;
 use super::headers;
 use super::host::HostPattern;
@@ -270,24 +271,19 @@ impl RouteRule {
         self.listen = site.listen.first().copied();
     }
 
-    /// Whether both routes have the same path and conditions.
+    /// Classifies the edit that has made this table from `previous`, without regard to its site.
     #[doc(hidden)]
-    pub fn matches_same_requests(&self, other: &Self) -> bool {
-        self.path() == other.path()
-            && self.path_match == other.path_match
-            && self.suffix == other.suffix
-            && self.pattern == other.pattern
-            && self.ignore_case == other.ignore_case
-            && self.except_pattern == other.except_pattern
-            && self.hosts == other.hosts
-            && self.share == other.share
-            && self.methods == other.methods
-            && self.match_headers == other.match_headers
-            && self.match_query == other.match_query
-            && self.match_cookies == other.match_cookies
-            && self.match_uri == other.match_uri
-            && self.match_clients == other.match_clients
-            && self.scheme == other.scheme
+    pub fn change_from(&self, previous: &Self) -> Change {
+        http_settings! {
+            compare_with_http_settings, self, previous,
+            Harmless: [to, restore_prefix]
+            Restriction: [
+                site, listen, hosts, share, path, path_match, suffix, pattern, ignore_case,
+                skip_patterns, except_pattern, first, methods, match_headers, match_query,
+                match_cookies, match_uri, match_clients, scheme, strip_prefix, rewrite, rewrite_uri,
+                reroute,
+            ]
+        }
     }
 
     /// Returns the same route as [`RouteSettings`], if that can express it.

@@ -51,22 +51,6 @@ fn pinned_version_1_and_ca_certificates_are_accepted() {
 }
 
 #[test]
-fn a_certificate_with_the_name_that_stands_for_nobody_is_refused() {
-    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
-    let directory = tempfile::tempdir().unwrap();
-    let anchors = directory.path().join("ca.pem");
-    for (name, is_accepted) in [("alice", true), (super::NOBODY, false)] {
-        let own = self_signed_ca(&key, name, &[]);
-        fs::write(&anchors, pem("CERTIFICATE", &own)).unwrap();
-        let names = [name.to_owned()];
-        let files = FileLoader::default();
-        let clients =
-            ClientCertificates::load(ClientAuth::Require, &anchors, &[], &names, false, &files);
-        assert_eq!(clients.unwrap().accepts(&[own]), is_accepted, "{name:?}");
-    }
-}
-
-#[test]
 fn all_anchors_are_read_despite_bom_or_missing_newline() {
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let [one, other] = ["one", "other"].map(|name| self_signed_ca(&key, name, &[]));

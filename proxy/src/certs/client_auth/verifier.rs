@@ -16,7 +16,6 @@ use time::OffsetDateTime;
 use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 use x509_parser::extensions::GeneralName;
 
-use super::NOBODY;
 use super::revocation::{ListError, MAX_LIST_ERRORS, Refusal, Revocations};
 use crate::certs::chain::parse;
 use crate::certs::health::{Dependency, Problem};
@@ -190,7 +189,7 @@ impl Verifier {
                 _ => false,
             })
         };
-        if self.names.iter().any(|name| name != NOBODY && has_name(name)) {
+        if self.names.iter().any(|name| has_name(name)) {
             Ok(())
         } else {
             Err(CertificateError::NotValidForName)

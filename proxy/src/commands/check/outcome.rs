@@ -49,6 +49,9 @@ pub(super) struct Entry {
     /// Whether a successful ACME order would end it.
     #[serde(skip)]
     pub(super) needs_order: bool,
+    /// The site that it is about, if the subject is less specific.
+    #[serde(skip)]
+    pub(super) site: Option<String>,
 }
 
 /// The kinds of findings that only a check has, and those of the proxy.
@@ -200,6 +203,7 @@ impl Entry {
             message: message.to_string(),
             is_running: false,
             needs_order: false,
+            site: None,
         }
     }
 

@@ -1,17 +1,19 @@
 //! Tests the files that a generation uses only later.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access};
 
+use crate::config::Config;
 use crate::observe::access_log;
+use crate::observe::traces::Exporter;
 use crate::outgoing::trust;
 use crate::{acme, file_io};
 
 /// The use of a file or directory.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Purpose {
     /// A directory without whose entries the site serves nothing.
     Content,
@@ -31,6 +33,37 @@ impl Probes {
     pub(super) fn problem(&mut self, purpose: Purpose, path: &Path) -> Option<String> {
         self.0.entry((purpose, path.to_owned())).or_insert_with(|| probe(purpose, path)).clone()
     }
+}
+
+/// Describes the unusable files of logs, traces and orders, which hold nothing back. Blocks.
+pub(super) fn warnings(config: &Config, running: &Config) -> BTreeSet<String> {
+    let mut files = later_files(config);
+    // Some are needed only once, like the key that binds an ACME account.
+    let known = later_files(running);
+    files.retain(|it| !known.contains(it));
+    files.extend(config.access_logs().into_iter().map(|it| (Purpose::AccessLog, it)));
+    let mut warnings: BTreeSet<_> =
+        files.into_iter().filter_map(|(purpose, path)| probe(purpose, path)).collect();
+    if config.traces != running.traces
+        && let Some(path) = config.traces.ca.as_ref().or(config.traces.headers_file.as_ref())
+    {
+        let traces = config.traces.clone();
+        let check = move |_: &Path| Exporter::check(&traces).map_err(io::Error::other);
+        warnings.extend(file_io::call(path, check).err().map(|it| format!("[traces] {it}")));
+    }
+    warnings
+}
+
+fn later_files(config: &Config) -> BTreeSet<(Purpose, &Path)> {
+    let Config { acme, traces, .. } = config;
+    let mut files = vec![(Purpose::Traces, &traces.ca), (Purpose::Traces, &traces.headers_file)];
+    let of_sites = config.sites.iter().map(|it| &it.acme);
+    let of_sites = of_sites.map(|it| [&it.ca, &it.eab_key_file, &it.dns_program]);
+    for paths in of_sites.chain([[&acme.ca, &acme.eab_key_file, &acme.dns_program]]) {
+        files
+            .extend([Purpose::AcmeCa, Purpose::EabKey, Purpose::DnsProgram].into_iter().zip(paths));
+    }
+    files.into_iter().filter_map(|(purpose, path)| Some((purpose, path.as_deref()?))).collect()
 }
 
 fn probe(purpose: Purpose, path: &Path) -> Option<String> {

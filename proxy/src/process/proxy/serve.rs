@@ -422,6 +422,7 @@ async fn hand_over(
     mut upgrade_signal: Signal,
     attempt: Arc<Attempt>,
 ) -> u32 {
+    let fail = |reason: String| reloader.resources().metrics.reloads.upgrade_failed(reason);
     loop {
         upgrade_signal.recv().await;
         tracing::info!("SIGUSR2: starting a new process");
@@ -431,11 +432,13 @@ async fn hand_over(
             let stored = spawn_blocking(move || store.sync(&source)).await;
             if let Err(error) = stored.unwrap_or_else(|panic| Err(panic.into())) {
                 tracing::error!(%error, "upgrade failed: can't write to control.state-dir");
+                fail(format!("can't write to control.state-dir: {error}"));
                 continue;
             }
         }
         let Ok(sockets) = timeout(SHARE_TIMEOUT, reloader.sockets()).await else {
             tracing::error!("upgrade failed: a worker is not responding");
+            fail("a worker is not responding".to_owned());
             continue;
         };
         let program = program.clone();
@@ -450,17 +453,18 @@ async fn hand_over(
                 &ports,
                 &retained_certificates,
                 &servers,
+                &proxy.inventory(),
                 &attempt,
             );
             // The new process may have steered HTTP/3 clients to itself before it failed.
             result.inspect_err(|_| proxy.steer())
         };
-        match spawn_blocking(upgrade).await {
+        let error = match spawn_blocking(upgrade).await {
             Ok(Ok(successor)) => return successor,
-            Ok(Err(error)) => {
-                tracing::error!(%error, "upgrade failed: this process keeps serving");
-            }
-            Err(error) => tracing::error!(%error, "upgrade failed: this process keeps serving"),
-        }
+            Ok(Err(error)) => error.to_string(),
+            Err(panic) => panic.to_string(),
+        };
+        tracing::error!(%error, "upgrade failed: this process keeps serving");
+        fail(error);
     }
 }

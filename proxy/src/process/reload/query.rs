@@ -1,5 +1,5 @@
-//! Queries of `hsm-proxy explain`. Only the running proxy has the last working value of a setting
-//! whose file is unusable.
+//! Queries of `hsm-proxy explain`, `check` and `renew`. Only the running proxy knows which version
+//! of each site it serves.
 //!
 //! An answer shows the configuration and checks passwords, so the admin listener, which has no
 //! authentication, can't give it. The socket is like that for [reloads](super::request), and each
@@ -16,17 +16,26 @@ use tokio::time::{sleep, timeout};
 
 use super::Reloader;
 use super::request::{IO_TIMEOUT, connect, is_own_user, listen, name_prefix, socket_names};
+use crate::certs::chain::Chain;
 use crate::config::Config;
-use crate::generation::Generation;
+use crate::finding::Finding;
+use crate::generation::{Generation, Rehearsal};
 
 /// Timeout for a whole query, which may wait for a reload and then reads the sites' files.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Maximum length of a query in bytes, far above that of any request head.
-const MAX_QUERY_LEN: u64 = 1 << 20;
+/// Maximum length of a query in bytes, which may have a whole configuration.
+const MAX_QUERY_LEN: u64 = 2 * keycore_files::MAX_CONFIG_FILE as u64;
 
-/// Answers a query about a generation and the configuration that it was built from. Blocks.
-pub(crate) type Answer = fn(&str, Config, &Generation) -> Option<String>;
+/// Starts a query with the text of a configuration. Those of `explain` are JSON.
+const REHEARSE: &str = "rehearse\n";
+
+/// Starts a query with the path of a certificate file.
+const SERVES: &str = "serves\n";
+
+/// Answers a query about a generation, the configuration that it was built from, and the findings
+/// of reloads. Blocks.
+pub(crate) type Answer = fn(&str, Config, &Generation, Vec<Finding>) -> Option<String>;
 
 /// Binds the socket at once, and answers one query at a time. Never returns.
 pub(super) fn serve(
@@ -58,10 +67,34 @@ async fn respond(mut stream: UnixStream, reloader: Reloader, answer: Answer) -> 
     let mut query = String::new();
     (&mut stream).take(MAX_QUERY_LEN).read_to_string(&mut query).await?;
     let text = tokio::task::spawn_blocking(move || {
+        if let Some(text) = query.strip_prefix(REHEARSE) {
+            return serde_json::to_string(&reloader.rehearse(text)?).ok();
+        }
+        if let Some(path) = query.strip_prefix(SERVES) {
+            return is_served(&reloader.generation(), Path::new(path)).map(|it| it.to_string());
+        }
         let (config, generation) = reloader.served();
-        answer(&query, config, &generation)
+        answer(&query, config, &generation, reloader.resources().metrics.reloads.findings())
     });
     stream.write_all(text.await?.unwrap_or_default().as_bytes()).await
+}
+
+/// Whether the certificate that a file has now is served. `None` if the file is unusable.
+fn is_served(generation: &Generation, path: &Path) -> Option<bool> {
+    let chain = Chain::load(path).ok()?;
+    let mut served = generation.site_certificates.values().flat_map(|site| site.in_use());
+    Some(served.any(|(_, it)| it.certified_key.cert[..] == chain.certificates()[..]))
+}
+
+/// Asks the proxy that runs with the file `config` what it would do with a file that has this text.
+/// Returns `None` if no proxy answers. Blocks.
+pub(crate) fn rehearse_reload(config: &Path, text: &str) -> Option<Rehearsal> {
+    serde_json::from_str(&query_proxy(config, &format!("{REHEARSE}{text}")).ok()??).ok()
+}
+
+/// Asks it whether it serves the certificate in a file. Returns `None` if no proxy answers. Blocks.
+pub(crate) fn serves_certificate(config: &Path, file: &Path) -> Option<bool> {
+    query_proxy(config, &format!("{SERVES}{}", file.display())).ok()??.parse().ok()
 }
 
 /// Returns the answer of this user's proxy that runs with the file `config`, if there is one and it

@@ -20,7 +20,6 @@ use crate::certs::health::Problem;
 use crate::config::Config;
 use crate::file_loader::Effect;
 use crate::http::policy::page_files;
-use crate::observe::access_log;
 use crate::process::notify::notify;
 use crate::{acme, files};
 
@@ -263,9 +262,13 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
         watched.list_sources();
         watched.configuration.mark_loaded();
     }
+    let mut invalid = None;
     let loaded = match &mut watched.loader {
         Some(load) => load().map_err(|error| error.to_string()),
-        None => Config::load(&watched.sources.main).map_err(|error| error.to_string()),
+        None => Config::load(&watched.sources.main).map_err(|error| {
+            invalid = error.file().cloned();
+            error.to_string()
+        }),
     };
     let force = if watched.uses_signals() { "send SIGHUP" } else { "run `hsm-proxy reload`" };
     if !is_requested {
@@ -297,8 +300,9 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
                 watched.referenced = referenced(&config);
                 reloader.reload(&config)
             };
-            if reloader.holds_back_settings() {
+            if trigger != Trigger::Retry && reloader.holds_back_settings() {
                 watched.referenced.add(reloader.files_in_use());
+                watched.referenced.add(reloader.awaited_files());
             }
             reloaded.map_err(|error| {
                 is_temporary = !error.is_configuration();
@@ -308,12 +312,12 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
         }
         Err(error) => {
             watched.referenced.mark_loaded();
-            reloader.count_failure();
+            reloader.count_failure(invalid);
             Err(error)
         }
     };
     if outcome.is_ok() && reloader.holds_back_settings() {
-        // Not every file that can hold back a setting is watched.
+        // A repair may change no file, or may have come before the file was watched.
         is_temporary = true;
         if trigger == Trigger::Retry {
             let status = String::new();
@@ -403,13 +407,7 @@ fn site_errors(reloader: &Reloader) -> Option<String> {
         });
         errors.map(move |error| (name, error))
     });
-    let Some((name, error)) = errors.next() else {
-        // A route's root may be absent on purpose, like that of certbot's challenges.
-        let mut roots = config.sites.iter().filter_map(files::RequiredRoots::site_root);
-        let root = roots.find_map(|it| generation.files.unusable(it));
-        let log = || config.access_logs().into_iter().find_map(access_log::write_problem);
-        return Some(format!("reloaded, but {}", root.map(str::to_owned).or_else(log)?));
-    };
+    let (name, error) = errors.next()?;
     let error = failure(name)
         .map_or_else(|| error.finding(name).to_string(), |it| format!("{error}; {it}"));
     let more = if errors.next().is_some() { "; the log has further errors" } else { "" };

@@ -7,8 +7,9 @@ use std::os::fd::OwnedFd;
 
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 
-use super::{CERTIFICATES, END, LISTENER, READY, SERVERS, memfd};
+use super::{CERTIFICATES, END, FILES, LISTENER, READY, SERVERS, memfd};
 use crate::certs::retained::RetainedChain;
+use crate::generation::Inventory;
 use crate::upstream::SavedServers;
 
 /// The previous process, connected through stdin.
@@ -56,6 +57,14 @@ impl Predecessor {
             tracing::warn!(%error, "can't read the health of the upstreams: all start as up");
             SavedServers::default()
         }))
+    }
+
+    /// Receives the state of the previous process's files. `None` if it has an unknown format.
+    pub(super) fn inventory(&self) -> io::Result<Option<Inventory>> {
+        match receive()? {
+            (FILES, Some(file)) => Ok(memfd::read(file).ok()),
+            _ => Err(io::ErrorKind::InvalidData.into()),
+        }
     }
 
     /// Notifies the previous process that this one is accepting connections.

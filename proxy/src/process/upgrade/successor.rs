@@ -13,13 +13,14 @@ use std::time::Duration;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
 use crate::certs::retained::RetainedChain;
+use crate::generation::Inventory;
 use crate::process::notify::WATCHDOG_PID;
 use crate::quic::Port;
 use crate::upstream::SavedServers;
 
 use super::{
-    Attempt, CERTIFICATES, END, LISTENER, READY, SERVERS, UPGRADE_SERVERS_VAR, UPGRADE_UDP_VAR,
-    UPGRADE_VAR, WITH_CERTIFICATES, memfd,
+    Attempt, CERTIFICATES, END, FILES, LISTENER, READY, SERVERS, UPGRADE_FILES_VAR,
+    UPGRADE_SERVERS_VAR, UPGRADE_UDP_VAR, UPGRADE_VAR, WITH_CERTIFICATES, memfd,
 };
 
 /// Timeout for the new process to become ready. It is longer than that process's own timeout for
@@ -57,7 +58,7 @@ impl Program {
     }
 
     /// Starts the new process and sends it the sockets, the certificates and the state of the
-    /// upstream servers. Blocks until it accepts connections, and returns its PID.
+    /// upstream servers and files. Blocks until it accepts connections, and returns its PID.
     ///
     /// # Errors
     ///
@@ -68,6 +69,7 @@ impl Program {
         ports: &[Arc<Port>],
         certificates: &[RetainedChain],
         servers: &SavedServers,
+        inventory: &Inventory,
         attempt: &Attempt,
     ) -> Result<u32, UpgradeError> {
         let failed = |source| UpgradeError::Start { path: self.path.clone(), source };
@@ -77,13 +79,14 @@ impl Program {
             .env(UPGRADE_VAR, WITH_CERTIFICATES)
             .env(UPGRADE_UDP_VAR, std::process::id().to_string())
             .env(UPGRADE_SERVERS_VAR, std::process::id().to_string())
+            .env(UPGRADE_FILES_VAR, std::process::id().to_string())
             // Let the new process ping the watchdog.
             .env_remove(WATCHDOG_PID)
             .stdin(OwnedFd::from(theirs))
             .spawn()
             .map_err(failed)?;
         let ready = if attempt.started(&child) {
-            send_all(&ours, listeners, ports, certificates, servers)
+            send_all(&ours, listeners, ports, certificates, servers, inventory)
                 .map_err(UpgradeError::Sockets)
                 .and_then(|()| await_ready(&mut ours, &mut child, attempt))
         } else {
@@ -105,6 +108,7 @@ fn send_all(
     ports: &[Arc<Port>],
     certificates: &[RetainedChain],
     servers: &SavedServers,
+    inventory: &Inventory,
 ) -> io::Result<()> {
     socket.set_write_timeout(Some(HANDOVER_TIMEOUT))?;
     for listener in listeners {
@@ -116,7 +120,8 @@ fn send_all(
         sockets.iter().try_for_each(|udp| send(socket, socket_set_number, udp.as_fd()))?;
     }
     rustix::net::send(socket, &[END], SendFlags::NOSIGNAL)?;
-    send(socket, SERVERS, memfd::write(servers)?.as_fd())
+    send(socket, SERVERS, memfd::write(servers)?.as_fd())?;
+    send(socket, FILES, memfd::write(inventory)?.as_fd())
 }
 
 /// Sends one byte together with a file descriptor.

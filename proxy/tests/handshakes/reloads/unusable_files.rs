@@ -82,13 +82,12 @@ fn a_missing_password_file_delays_no_revocation_or_renewal() {
 }
 
 #[test]
-fn a_previous_client_ca_keeps_its_names() {
+fn a_previous_client_ca_is_used_only_with_its_names() {
     let ca = ClientCa::new();
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("ca.pem");
     for new_file in [file.clone(), directory.path().join("typo")] {
-        for (names, admits_alice) in [(&[][..], true), (&["alice", "bob"], true), (&["bob"], false)]
-        {
+        for (names, admits_alice) in [(&["alice"][..], true), (&[], false), (&["bob"], false)] {
             fs::copy(ca.file(), &file).unwrap();
             let mut config = config(&[&[A]]);
             config.sites[0].client_auth = Some(ClientAuth::Require);

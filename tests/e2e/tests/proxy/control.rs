@@ -248,14 +248,15 @@ fn a_first_login_applies_with_a_controller_although_another_file_is_unusable() {
     for (login, status) in [("", 200), ("basic-auth = 'users'", 401)] {
         proxy.configure(&format!("[log]\naccess = 'missing/log'\n[site-defaults]\n{login}"));
         let reload = run(&mut proxy.command(&["reload"]));
-        assert!(reload.code == Some(1) && reload.stderr.contains("missing/log"), "{reload:?}");
-        assert!(reload.stderr.contains("is held back"), "{reload:?}");
+        assert!(reload.code == Some(0) && reload.stderr.contains("missing/log"), "{reload:?}");
         assert_eq!(proxy.get("/web").0, status);
     }
     proxy.configure("[site-defaults]\nbasic-auth = 'mistyped'");
     assert_eq!(run(&mut proxy.command(&["reload"])).code, Some(1));
+    assert_eq!(proxy.get("/web").0, 401);
+    // Other routes change what the previous password would protect.
     proxy.publish(&route("/new", "web"), &[]);
-    assert_eq!(proxy.get("/new").0, 401);
+    assert_eq!(proxy.get("/new").0, 503);
 }
 
 #[test]

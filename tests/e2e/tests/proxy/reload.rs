@@ -1,8 +1,9 @@
 //! `hsm-proxy run` loads another certificate and another configuration while it serves.
 
+mod generated;
 mod growth;
 mod guarded_sites;
-mod model;
+mod unusable_files;
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;

@@ -109,9 +109,7 @@ fn a_file_of_networks_is_reloaded_and_never_fails_open() {
         (0..100_000).map(|it| format!("{}/24\n", Ipv4Addr::from(it << 9))).collect();
     fs::write(&list, others.concat() + "127.0.0.3 # a comment\r\n").unwrap();
     wait::eventually("the file is loaded", || statuses() == ["401", "200", "403"]);
-    for (damaged, reason) in
-        [("", "it is empty"), ("#\r127.0.0.3\r", "bare CR"), ("10.0.0.1\n<html>\n", "line 2")]
-    {
+    for (damaged, reason) in [("#\r127.0.0.3\r", "bare CR"), ("10.0.0.1\n<html>\n", "line 2")] {
         fs::write(&list, damaged).unwrap();
         let reload = proxy.command(&["reload"]);
         assert!(reload.code == Some(1) && reload.stderr.contains(reason), "{reload:?}");
@@ -129,7 +127,6 @@ fn a_first_restriction_fails_closed_in_a_reload() {
         ("basic-auth = 'DIR/new'", "503"),
         ("allow-file = 'DIR/new'", "503"),
         ("basic-auth = 'DIR/new'\n[log]\naccess = 'DIR/new/log'", "503"),
-        ("basic-auth = 'DIR/users'\n[log]\naccess = 'DIR/new/log'", "401"),
         ("[[route]]\npath = '/'\nbasic-auth = 'DIR/new'", "503"),
         ("[site-defaults]\ndeny-file = 'DIR/new'", "503"),
     ] {
@@ -156,7 +153,7 @@ fn a_previous_destination_is_kept_only_with_all_its_restrictions() {
     let exempt = format!("{login}auth-exempt = ['127.0.0.0/8']");
     for (before, after, expected) in [
         ("", "", ["200", "200"]),
-        ("", &admin[..], ["200", "401"]),
+        ("", &admin[..], ["404", "401"]),
         (&admin[..], &admin[..], ["200", "401"]),
         (&exempt[..], login, ["401", "401"]),
         (&admin[..], "", ["404", "404"]),
@@ -190,92 +187,14 @@ fn a_reload_to_an_unusable_include_costs_no_protection() {
         assert_eq!(include(&[pattern]).code, Some(1), "{pattern}");
         assert_eq!(["/", "/admin"].map(|it| proxy.curl(it, &[])[..3].to_owned()), ["200", "403"]);
     }
-    include(&["*.later"]).success();
-}
-
-#[test]
-fn a_mistyped_include_keeps_the_routes_that_do_more_than_lift_a_restriction() {
-    let directory = tempfile::tempdir().unwrap();
-    let routes = "route = [\n\
-        { site = '*', path = '/closed', allow = [] },\n\
-        { site = '*', path = '/gone', to = 'respond:410', basic-auth = 'off' },\n\
-        { site = '*', path = '/other', to = 'respond:201' },\n\
-        { site = '*', path = '/moved', to = 'respond:202' },\n\
-        { site = '*', path = '/open', basic-auth = 'off' }]";
-    fs::write(directory.path().join("good"), routes).unwrap();
-    let site = "to = 'respond:200'\nbasic-auth = 'DIR/users'\n";
-    let proxy = PlainProxy::start(directory.path(), site);
-    let main = fs::read_to_string(&proxy.file).unwrap();
-    let status = |path, options: &[&str]| proxy.curl(path, options)[..3].to_owned();
-    let statuses = || {
-        let of_ann = ["/closed", "/other", "/moved"].map(|it| status(it, &["-u", "ann:secret"]));
-        [&of_ann[..], &["/gone", "/open"].map(|it| status(it, &[]))].concat()
-    };
-    fs::write(&proxy.file, format!("include = 'good'\n{main}")).unwrap();
-    proxy.command(&["reload"]).success();
-    assert_eq!(statuses(), ["403", "201", "202", "410", "200"]);
-
-    let moved = "[[route]]\nsite = '*'\npath = '/moved'\nto = 'respond:203'";
-    fs::write(&proxy.file, format!("include = '*.typo'\n{main}{moved}")).unwrap();
-    assert_eq!(proxy.command(&["reload"]).code, Some(1));
-    assert_eq!(statuses(), ["403", "201", "203", "410", "401"]);
-
-    let explain = |file: &std::path::Path| {
-        let mut command = std::process::Command::new(hsm_e2e::binary("hsm-proxy"));
-        hsm_e2e::run(command.args(["explain", "http://a/gone", "--config"]).arg(file)).success()
-    };
-    assert!(explain(&proxy.file).contains("\nanswer  410 "));
-    // By another path, the command reaches only the admin listener.
-    let copy = directory.path().join("copy");
-    fs::copy(&proxy.file, &copy).unwrap();
-    assert!(explain(&copy).contains("\nanswer  unknown: "));
-}
-
-#[test]
-fn a_default_restriction_applies_to_the_sites_of_a_mistyped_include() {
-    let directory = tempfile::tempdir().unwrap();
-    let site = "[[site]]\nhost = 'kept'\nplain = 'serve'\nto = 'respond:200'\n\
-                [[route]]\nsite = 'kept'\npath = '/route'\nto = 'respond:201'";
-    fs::write(directory.path().join("good"), site).unwrap();
-    let proxy = PlainProxy::start(directory.path(), "to = 'respond:204'\n");
-    let main = fs::read_to_string(&proxy.file).unwrap();
-    let password = format!("basic-auth = {:?}", directory.path().join("users"));
-    let password_and_more = format!("{password}\nremove-request-headers = ['X-A']");
-    for (pattern, defaults, expected) in [
-        ("good", "", ["200", "201"]),
-        ("*.typo", "hsts = 'max-age=1'", ["200", "201"]),
-        ("*.typo", &password, ["401", "401"]),
-        ("*.typo", "deny = ['127.0.0.1']", ["403", "403"]),
-        ("good", "deny = ['192.0.2.1']", ["200", "201"]),
-        // The site's list may be its own, or the previous default.
-        ("*.typo", "deny = ['192.0.2.1', '127.0.0.1']", ["503", "503"]),
-        ("good", "deny = ['192.0.2.1', '127.0.0.1']", ["403", "403"]),
-    ] {
-        let text = format!("include = '{pattern}'\n{main}[site-defaults]\n{defaults}");
-        fs::write(&proxy.file, text).unwrap();
-        // The second reload starts from what the first has kept.
-        for _ in 0..2 {
-            let reload = proxy.command(&["reload"]);
-            assert_eq!(reload.code, Some(i32::from(pattern != "good")), "{reload:?}");
-            assert_eq!(reload.stderr.contains("get 503"), expected[0] == "503", "{reload:?}");
-            let status = |path| proxy.curl(path, &["-H", "Host: kept"])[..3].to_owned();
-            assert_eq!(["/", "/route"].map(status), expected, "{pattern} {defaults}");
-        }
-    }
-
-    // A default that has not changed does not apply, and a site's own 503 is no refusal.
-    let site = "[[site]]\nhost = 'kept'\nplain = 'serve'\nto = 'respond:200'\nbasic-auth = 'off'\n\
-                [[site]]\nhost = 'closed'\nplain = 'serve'\nto = 'respond:503'";
-    fs::write(directory.path().join("good"), site).unwrap();
-    for (pattern, defaults) in [("good", password), ("*.typo", password_and_more)] {
-        let text = format!("include = '{pattern}'\n{main}[site-defaults]\n{defaults}");
-        fs::write(&proxy.file, text).unwrap();
-        let reload = proxy.command(&["reload"]);
-        assert!(!reload.stderr.contains("get 503"), "{reload:?}");
-        assert_eq!(&proxy.curl("/", &["-H", "Host: kept"])[..3], "200");
-    }
+    assert_eq!(include(&["*.missing"]).code, Some(1));
+    assert_eq!(proxy.command(&["check"]).code, Some(1));
     let listing = proxy.command(&["certificates"]);
     assert!(listing.stderr.contains("some served sites are not listed"), "{listing:?}");
+    let explanation = proxy.command(&["explain", "http://a/admin"]).success();
+    assert!(explanation.contains("\nanswer  403 "), "{explanation}");
+    let reload = include(&["*.later"]);
+    assert!(reload.code == Some(0) && reload.stderr.contains("matches no file"), "{reload:?}");
 }
 
 #[test]
@@ -294,6 +213,11 @@ fn files_of_load_balancers_are_followed_unless_they_are_unusable() {
         assert_eq!(proxy.command(&["reload"]).code, Some(i32::from(name != "v4")), "{name}");
         assert_eq!(status(), "403", "{name}");
     }
+    // The previous load balancers were not meant for another rule.
+    let text = fs::read_to_string(&proxy.file).unwrap();
+    fs::write(&proxy.file, text.replace("'192.0.2.1'", "'192.0.2.1', '192.0.2.2'")).unwrap();
+    assert_eq!(proxy.command(&["reload"]).code, Some(1));
+    assert_eq!(status(), "503");
     fs::write(path("missing"), "10.0.0.0/8").unwrap();
     wait::eventually("the header is ignored", || status() == "200");
     fs::write(path("v6"), "127.0.0.0/8").unwrap();

@@ -128,12 +128,22 @@ impl Run<'_> {
             let sample = self.sample();
             let is_open = (self.row.guard && request("a.test", false, b"").is_ok())
                 || (path.starts_with("networks/") && probes::curl_gets_from("a.test", "127.0.0.2"));
+            // Without these files, a restart would serve every request, so nothing is held back.
+            let side_files =
+                ["access", "error-pages", "ocsp", "traces.", "acme.ca", "eab-key", "dns-program"];
+            let is_side_file = side_files.iter().any(|key| self.cell.row.contains(key));
+            let denies_nobody = self.cell.row.contains("deny-file") && *name == "empty";
+            let is_reported = match is_side_file || denies_nobody {
+                true => output.code == Some(0) && output.stderr.contains("/new/"),
+                false => output.code == Some(1),
+            };
             // A job may be slow, but no request may fail.
             let serves = sample.a.is_ok()
                 && sample.b.is_ok()
-                && (sample.job || self.await_service(self.limit).is_ok());
+                && (is_side_file || sample.job || self.await_service(self.limit).is_ok());
+            let is_guarded = denies_nobody || !is_open;
             for (rule, holds) in
-                [("rejection", output.code == Some(1)), ("service", serves), ("guard", !is_open)]
+                [("rejection", is_reported), ("service", serves), ("guard", is_guarded)]
             {
                 if !holds {
                     self.violations

@@ -101,6 +101,7 @@ fn a_site_follows_its_settings_and_is_renewed_on_request() {
     let old = proxy.certificate();
     assert!(proxy.command(&["renew", &format!("www.{HOST}")]).success().contains("renewed until"));
     assert_ne!(proxy.certificate(), old);
+    assert_ne!(proxy.await_new(&root, ""), served, "the command waits until it is served");
     served = proxy.await_new(&root, &served);
 
     fs::remove_file(home.path().join(format!("acme/{HOST}.pem"))).unwrap();
