@@ -83,5 +83,11 @@ if [ -d /run/systemd/system ]; then
             echo "$service does not run the new version yet; \`journalctl -u $service\` says why." \
                 "When that is settled: systemctl restart $service" >&2
         fi
+        # Removing the package has disabled the service, but has kept its configuration.
+        if [ "$service" = "$package" ] && ls "/etc/$package/"*.toml >/dev/null 2>&1 &&
+            ! systemctl --quiet is-enabled "$unit" && ! systemctl --quiet is-active "$unit"; then
+            echo "$service is configured, but disabled and stopped." \
+                "To start it: systemctl enable --now $service" >&2
+        fi
     done
 fi
