@@ -1,6 +1,6 @@
 //! Selects the part of a `103 Early Hints` response (RFC 8297) that clients get.
 
-use http::header::{CONTENT_SECURITY_POLICY, LINK};
+use http::header::{CONTENT_SECURITY_POLICY, LINK, REFERRER_POLICY};
 use http::{HeaderMap, HeaderValue, StatusCode};
 
 /// The most hints for one request. Some versions of Go's client fail after five interim responses,
@@ -16,14 +16,15 @@ const HEADER_OVERHEAD: usize = 32;
 
 /// Returns the headers to forward of an interim response, or `None` if it is no usable hint.
 ///
-/// An oversized hint is dropped whole, because its links must not lose their security policy.
+/// An oversized hint is dropped whole, because its links must not lose the policies that govern
+/// their requests.
 pub(crate) fn select(status: StatusCode, headers: &HeaderMap) -> Option<HeaderMap> {
     if status != StatusCode::EARLY_HINTS || !headers.contains_key(LINK) {
         return None;
     }
     let mut hint = HeaderMap::new();
     let mut len = 0;
-    for name in [LINK, CONTENT_SECURITY_POLICY] {
+    for name in [LINK, CONTENT_SECURITY_POLICY, REFERRER_POLICY] {
         for value in headers.get_all(&name) {
             len += name.as_str().len() + value.len() + HEADER_OVERHEAD;
             if len > MAX_HINT_LEN {

@@ -55,7 +55,7 @@ enum Get {
 
 impl Get {
     async fn send(proxy: &TestProxy, version: Version, path: &str) -> Self {
-        Self::send_with(proxy, version, path, ("user-agent", "test")).await
+        Self::send_with(proxy, version, path, ("sec-fetch-mode", "navigate")).await
     }
 
     async fn send_with(
@@ -96,16 +96,14 @@ impl Get {
 }
 
 #[test]
-fn clients_that_mistake_a_hint_for_the_response_get_none() {
+fn only_navigations_get_hints() {
     block_on(async {
         let mut upstream = ScriptedUpstream::start().await;
         let proxy = proxy(&upstream.url(), "", "");
         for (header, first_head) in [
-            (("user-agent", "okhttp/3.13.1"), "200"),
-            (("user-agent", "App/2 okhttp/4.9.0"), "200"),
-            (("user-agent", "Jetty/9.4.57"), "200"),
-            (("expect", "100-continue"), "200"),
-            (("user-agent", "curl/7.88.1"), "link: </a>"),
+            (("user-agent", "curl/7.88.1"), "200"),
+            (("sec-fetch-mode", "cors"), "200"),
+            (("sec-fetch-mode", "navigate"), "link: </a>"),
         ] {
             for version in VERSIONS {
                 let mut get = Get::send_with(&proxy, version, "/", header).await;
@@ -119,8 +117,9 @@ fn clients_that_mistake_a_hint_for_the_response_get_none() {
 }
 
 #[test]
-fn a_hint_arrives_before_the_response_exists_and_has_only_its_two_headers() {
-    let headers = "Link: </a>\r\nSet-Cookie: a=b\r\nContent-Security-Policy: c\r\nLink: </b>";
+fn a_hint_arrives_before_the_response_exists_and_has_only_links_and_policies() {
+    let headers = "Link: </a>\r\nSet-Cookie: a=b\r\nContent-Security-Policy: c\r\nLink: </b>\r\n\
+                   Referrer-Policy: no-referrer";
     block_on(async {
         for settings in HTTP1_CLIENTS {
             let mut upstream = ScriptedUpstream::start().await;
@@ -131,7 +130,8 @@ fn a_hint_arrives_before_the_response_exists_and_has_only_its_two_headers() {
                 exchange
                     .send(&format!("HTTP/1.1 102 X\r\nLink: </c>\r\n\r\n{}", hint(headers)))
                     .await;
-                assert_eq!(get.next().await, "link: </a>; link: </b>; content-security-policy: c");
+                let policies = "content-security-policy: c; referrer-policy: no-referrer";
+                assert_eq!(get.next().await, format!("link: </a>; link: </b>; {policies}"));
                 exchange.send(&hint("Link: </d>")).await;
                 assert_eq!(get.next().await, "link: </d>");
                 exchange.send(&OK.replace("OK", "OK\r\nConnection: close")).await;
@@ -176,7 +176,10 @@ fn hints_are_limited_and_never_reach_another_request_or_an_http1_client() {
                 }
 
                 let mut http1 = Client::new(&proxy).connect_async(A).await;
-                let request = format!("GET / HTTP/1.1\r\nHost: {A}\r\nConnection: close\r\n\r\n");
+                let request = format!(
+                    "GET / HTTP/1.1\r\nHost: {A}\r\nSec-Fetch-Mode: navigate\r\n\
+                     Connection: close\r\n\r\n"
+                );
                 http1.write_all(request.as_bytes()).await.unwrap();
                 upstream.answer(&response).await;
                 let mut received = String::new();
@@ -251,7 +254,7 @@ fn a_client_without_credit_for_a_hint_stops_no_timeout() {
         transport.stream_receive_window(1000_u32.into());
         let connection = Client::new(&proxy).quic_handshake(A, transport).await;
         let (mut send, _unread) = connection.open_bi().await.unwrap();
-        send.write_all(&raw::head(raw::GET, A, &[])).await.unwrap();
+        send.write_all(&raw::head(raw::GET, A, &[("sec-fetch-mode", "navigate")])).await.unwrap();
         send.finish().unwrap();
         let mut exchange = upstream.request().await;
         exchange.send(&hint(&format!("Link: </{}>", "~".repeat(7000)))).await;
@@ -289,6 +292,7 @@ fn the_rules_of_the_route_apply() {
         let routes = [
             route("/app", "strip-prefix = true\nremove-headers = ['Content-Security-Policy']"),
             route("/own", "add-headers = ['Content-Security-Policy: own', 'X-Other: a']"),
+            route("/private", "add-headers = ['Referrer-Policy: no-referrer']"),
             route("/none", "remove-headers = ['Link']"),
         ];
         let proxy = proxy(&to, "", &routes.concat());
@@ -298,6 +302,7 @@ fn the_rules_of_the_route_apply() {
         for (path, expected) in [
             ("/app/", links("/app")),
             ("/own/", links("") + "; content-security-policy: own"),
+            ("/private/", links("") + "; content-security-policy: e; referrer-policy: no-referrer"),
             ("/none/", "200".to_owned()),
         ] {
             let mut get = Get::send(&proxy, Version::Http2, path).await;
