@@ -21,6 +21,7 @@ use super::response_body::Source;
 use crate::access::ForwardAuth;
 use crate::http::body::{RequestBody, StallTimer};
 use crate::http::headers::{self, Framing, RequestHead};
+use crate::http::policy::HttpPolicy;
 use crate::http::respond::{self, ForwardError};
 use crate::http::variables::RequestInfo;
 use crate::sites::Site;
@@ -75,9 +76,10 @@ pub(super) struct AccessRequest<'r, 'a> {
 }
 
 /// Checks the client's address, then its password, and then asks the authentication service. The
-/// request's body is not touched.
+/// request's body is not touched. `policy` is that of the request's own route.
 pub(super) async fn authorize(
     check: &AccessCheck<'_>,
+    policy: &HttpPolicy,
     request: AccessRequest<'_, '_>,
     head: &RequestHead,
 ) -> Result<Decision, ForwardError> {
@@ -93,7 +95,7 @@ pub(super) async fn authorize(
         record.set_user(Arc::clone(info.user.get_or_init(|| user)));
     }
     let Some(service) = &access.forward_auth else { return Ok(Decision::Allow(None)) };
-    let subrequest = subrequest(service, check, request, head)?;
+    let subrequest = subrequest(service, check, policy, request, head)?;
     let response = send(service, client, subrequest)
         .await
         .map_err(|cause| ForwardError::AuthService(Box::new(cause)))?;
@@ -105,10 +107,11 @@ pub(super) async fn authorize(
 fn subrequest(
     service: &ForwardAuth,
     check: &AccessCheck<'_>,
+    policy: &HttpPolicy,
     request: AccessRequest<'_, '_>,
     head: &RequestHead,
 ) -> Result<Request<RequestBody>, ForwardError> {
-    let AccessRequest { client, info, .. } = request;
+    let AccessRequest { client, site, info, .. } = request;
     let authority = check.canonical_authority(info)?;
     let target = &check.canonical_target()?;
     let mut subrequest = head.subrequest(service.target.clone());
@@ -129,6 +132,9 @@ fn subrequest(
     }
     if let Some(identity) = info.identity {
         subrequest.write_certificate(identity);
+    }
+    for policy in [policy, site.policy_of(check.route)] {
+        policy.connection_headers.apply(&mut subrequest, info, head);
     }
     if let Some(host) = service.servers.host() {
         subrequest.set(HOST, host.0.clone());

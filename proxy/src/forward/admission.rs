@@ -155,9 +155,10 @@ async fn check_access<'a>(
     resolution: &Resolution<'a>,
     request: &RequestHead,
 ) -> Result<Option<Box<Grant>>, Box<Refusal<'a>>> {
+    let own_policy = context.site.policy_of(resolution.route());
     let mut grant = None::<Box<Grant>>;
     for check in resolution.access_checks(&request.uri) {
-        let answer = match access::authorize(&check, context, request).await {
+        let answer = match access::authorize(&check, own_policy, context, request).await {
             Ok(Decision::Allow(None)) => continue,
             Ok(Decision::Allow(Some(next))) => {
                 grant = Some(Box::new(next.after(grant.take())));

@@ -1,6 +1,7 @@
 //! The rules of a site or route for rewriting requests and responses.
 
 mod caching;
+mod connection_headers;
 mod cookies;
 mod cors;
 mod header_rules;
@@ -31,6 +32,7 @@ use crate::http::headers::{IdentityHeaders, RequestHead};
 use crate::http::respond::ForwardError;
 use crate::http::variables::RequestInfo;
 
+use connection_headers::ConnectionHeaders;
 use cookies::CookieRules;
 pub(crate) use cors::CorsRules;
 pub(crate) use header_rules::ExpandedValues;
@@ -40,6 +42,8 @@ use header_rules::{HeaderRules, Templates};
 #[derive(Default)]
 pub struct HttpPolicy {
     request: HeaderRules,
+    /// The part of `request` that applies to authentication services too.
+    pub(crate) connection_headers: ConnectionHeaders,
     response: HeaderRules,
     /// The added headers that don't apply to errors and refusals: those with `on-success`, and
     /// those that let caches store a response.
@@ -143,6 +147,7 @@ impl HttpPolicy {
         }
         Self {
             request,
+            connection_headers: ConnectionHeaders::new(&site.add_request_headers),
             response,
             success,
             intercepted: site.intercept_errors.clone(),

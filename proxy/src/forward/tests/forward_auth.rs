@@ -86,6 +86,35 @@ fn proxy_credentials_are_for_the_service_and_preconditions_for_the_upstream() {
 }
 
 #[test]
+fn the_service_gets_the_added_headers_that_describe_the_connection_and_no_constant() {
+    on_worker(async {
+        // The name, the rule's value, and what the service gets if the client sends `client`.
+        let cases: [(&str, &str, &[&str]); 8] = [
+            ("x-cipher", "$ssl_cipher", &["TLS13_AES_128_GCM_SHA256"]),
+            ("x-peer", "$remote_addr, $scheme", &["192.0.2.7, https"]),
+            ("x-empty", "$ssl_client_s_dn", &[]),
+            ("x-mixed", "secret $ssl_protocol", &[]),
+            ("x-key", "secret", &["client"]),
+            ("x-path", "$uri", &["client"]),
+            ("authorization", "$ssl_protocol", &["client"]),
+            ("cookie", "$ssl_protocol", &["client"]),
+        ];
+        let rules = cases.map(|(name, value, _)| format!("{name}: {value}"));
+        let config_lines = format!("[[route]]\npath = '/a'\nadd-request-headers = {rules:?}");
+        let (proxy, auth_requests, seen) = proxy_with(ALLOWED, &config_lines).await;
+        let headers = cases.map(|(name, ..)| format!("{name}: client")).join("\n");
+        let request = format!("GET /a\nX_Cipher: forged\nConnection: x-cipher\n{headers}");
+        assert_eq!(status(&send(&proxy, &request).await), 200);
+        let asked = auth_requests.last();
+        for (name, _, expected) in cases {
+            assert_eq!(values(&asked, name), expected, "{name}");
+        }
+        assert!(!asked.contains("forged"), "{asked}");
+        assert_eq!(values(&seen.last(), "x-key"), ["secret"]);
+    });
+}
+
+#[test]
 fn only_the_service_sets_identity_headers() {
     on_worker(async {
         let config_lines = "forward-auth-headers = \
