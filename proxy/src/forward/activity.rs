@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::http2::raw_paths::RawPaths;
 
-use crate::http::body::SendBuffer;
+use crate::http::body::{Departure, SendBuffer};
 use crate::peers::abuse::Abuse;
 use crate::peers::send_queue::SendQueue;
 
@@ -75,6 +75,10 @@ pub(super) struct Activity {
     no_uploads: Notify,
     /// Whether the client has closed the connection during a request.
     is_client_gone: AtomicBool,
+    /// When a request with a body last began, or a part of it was read.
+    last_upload: AtomicU64,
+    /// Whether the [`Departure`] is [`Departure::GaveUp`].
+    has_given_up: AtomicBool,
 }
 
 /// The event that a connection is waiting for, and since when.
@@ -133,6 +137,8 @@ impl Activity {
             uploads: AtomicU32::new(0),
             no_uploads: Notify::new(),
             is_client_gone: AtomicBool::new(false),
+            last_upload: AtomicU64::new(0),
+            has_given_up: AtomicBool::new(false),
         }
     }
 
@@ -222,6 +228,25 @@ impl Activity {
 
     pub(super) fn is_client_gone(&self) -> bool {
         self.is_client_gone.load(Relaxed)
+    }
+
+    /// Records that the last read had a part of a request.
+    pub(super) fn record_upload(&self) {
+        self.last_upload.fetch_max(self.last_read.load(Relaxed), Relaxed);
+    }
+
+    /// Records that the input of a TCP connection has ended just now.
+    pub(super) fn record_close(&self) {
+        self.set_departure(Departure::from_stay(self.instant_of(&self.last_upload).elapsed()));
+    }
+
+    pub(super) fn set_departure(&self, departure: Departure) {
+        self.has_given_up.store(departure == Departure::GaveUp, Relaxed);
+    }
+
+    /// Why a client that [is gone](Self::is_client_gone) has left.
+    pub(super) fn departure(&self) -> Departure {
+        if self.has_given_up.load(Relaxed) { Departure::GaveUp } else { Departure::NeverWaited }
     }
 
     pub(super) fn has_pending_uploads(&self) -> bool {
@@ -459,6 +484,8 @@ pub(super) struct PendingUpload(Arc<Activity>);
 impl PendingUpload {
     pub(super) fn begin(activity: &Arc<Activity>) -> Self {
         activity.uploads.fetch_add(1, Relaxed);
+        // A pipelined request was read earlier, but a close behind it is seen only from now on.
+        activity.last_upload.store(activity.now(), Relaxed);
         Self(Arc::clone(activity))
     }
 }

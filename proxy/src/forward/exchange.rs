@@ -539,7 +539,8 @@ async fn to_upstream(
         poll_fn(|cx| {
             if client.activity.is_client_gone() {
                 // Without a body to deliver, nothing keeps the request going.
-                progress.as_ref().ok_or(ForwardError::ClientGone)?.abandon()?;
+                let progress = progress.as_ref().ok_or(ForwardError::ClientGone)?;
+                progress.abandon(client.activity.departure())?;
             }
             match (sending.as_mut().poll(cx), &mut deadline) {
                 (Poll::Pending, Some(deadline)) => {

@@ -393,6 +393,8 @@ impl Metered {
                     return Err(error);
                 }
                 Poll::Ready(_) => {
+                    self.activity.record_upload();
+                    self.activity.record_close();
                     self.activity.mark_client_gone();
                     cx.waker().wake_by_ref();
                 }

@@ -13,7 +13,7 @@ pub(crate) use client::{
     ClientBody, DISCARD_IDLE_TIMEOUT, MAX_DISCARD_TIME, StoredBody, StreamBody,
 };
 pub(crate) use gate::ContinueGate;
-pub(crate) use request::{Progress, RequestBody};
+pub(crate) use request::{Departure, Progress, RequestBody};
 pub(crate) use stall::StallTimer;
 
 use super::upstream_error::UpstreamError;

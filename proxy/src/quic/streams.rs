@@ -113,6 +113,12 @@ impl Connection {
         self.0.borrow().has_client_left()
     }
 
+    /// How long a client that [has left](Self::has_client_left) stayed after its last byte. Any
+    /// client must await its acknowledgement, which may take a second attempt, so that is excluded.
+    pub(crate) fn stay(&self) -> Duration {
+        self.0.borrow().stay.saturating_sub(2 * self.rtt())
+    }
+
     /// Sends a `PING`, which keeps the connection alive.
     pub(crate) fn ping(&self) {
         let mut transport = self.0.borrow_mut();

@@ -63,6 +63,10 @@ pub(crate) struct Transport {
     is_connected: bool,
     /// Counts down from [`MAX_LATE_DATAGRAMS`].
     late_datagrams: u8,
+    /// When stream data last arrived.
+    last_data: Instant,
+    /// The time from then to the end of the connection.
+    pub(super) stay: Duration,
     pub(super) close_reason: Option<ConnectionError>,
     pub(super) waiting: HashMap<WakeEvent, Waker>,
 }
@@ -96,6 +100,8 @@ impl Transport {
             unsent: None,
             is_connected: false,
             late_datagrams: MAX_LATE_DATAGRAMS,
+            last_data: Instant::now(),
+            stay: Duration::ZERO,
             close_reason: None,
             waiting: HashMap::new(),
         })
@@ -302,6 +308,9 @@ impl Transport {
             ) => WakeEvent::Write(id),
             _ => return,
         };
+        if !matches!(wake_event, WakeEvent::Write(_)) {
+            self.last_data = Instant::now();
+        }
         if let Some(task) = self.waiting.remove(&wake_event) {
             task.wake();
         }
@@ -322,6 +331,7 @@ impl Transport {
     }
 
     fn terminate(&mut self, reason: ConnectionError) {
+        self.stay = self.last_data.elapsed();
         self.close_reason.get_or_insert(reason);
         self.waiting.drain().for_each(|(_, task)| task.wake());
     }

@@ -225,7 +225,7 @@ pub(super) async fn send(
         && !refuses_body(&response)
     {
         // Nobody will read the response. If it is early, dropping it would end the upload.
-        Box::pin(progress.await_reading()).await;
+        Box::pin(progress.await_delivery()).await;
     }
     if credentials.is_some() || response.status() == StatusCode::UNAUTHORIZED {
         pool.record_response(&connection, client, credentials, &response);

@@ -11,11 +11,11 @@ use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::client::TlsStream;
 
 use crate::http2::{ACK, DATA, END_STREAM, RST_STREAM, SETTINGS, frame, post};
@@ -29,6 +29,13 @@ const LEN: usize = 60_000;
 
 /// Longer than the proxy waits after a delivery. If this ends early, a test is only weaker.
 const UPSTREAM_DELAY: Duration = Duration::from_millis(1500);
+
+/// Clearly longer than a client stays if it needs no response.
+const WAITING_TIME: Duration = Duration::from_millis(600);
+
+/// A body for which an upstream that does not respond gets more than [`MAX_RELEASE_TIME`].
+const LONG_LEN: usize = 1_000_000;
+const MAX_RELEASE_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sender {
@@ -74,6 +81,7 @@ impl Site {
         let scheme = if upstream == Version::Http2 { "h2c" } else { "http" };
         let mut config = config(&[&[HOST]]);
         config.proxy.http3 = true;
+        config.proxy.workers = 1;
         // No timeout may end a request before the test's own does.
         config.timeouts.stall = Duration::from_secs(600);
         config.timeouts.upstream_response = Duration::from_secs(600);
@@ -223,6 +231,56 @@ fn an_early_response_does_not_end_an_abandoned_upload() {
         }
         assert!(received == content(LEN));
     });
+}
+
+/// Otherwise the proxy would wait for the upstream to read, for as long as `stall`.
+#[test]
+fn a_client_that_has_waited_cancels_a_request_that_is_not_delivered() {
+    for sender in SENDERS {
+        block_on(async {
+            let mut site = Site::start(Version::Http2);
+            let mut upload = site.upload(sender, &content(10_000), Ending::Complete).await;
+            let (_unread, mut response) = site.requests.recv().await.unwrap();
+            sleep(WAITING_TIME).await;
+            upload.close().await;
+            timeout(MAX_RELEASE_TIME, response.closed()).await.unwrap();
+        });
+    }
+}
+
+#[test]
+fn a_long_request_frees_its_upstream_when_it_is_answered_or_its_client_gives_up() {
+    for stay in [Duration::ZERO, WAITING_TIME] {
+        block_on(async {
+            let mut site = Site::start(Version::Http1);
+            let content = content(LONG_LEN);
+            let send = async |site: &Site| {
+                let mut upload =
+                    site.upload(Sender::Http1Chunked, &content, Ending::Complete).await;
+                if stay.is_zero() {
+                    upload.close().await;
+                }
+                upload
+            };
+            let mut requests = std::mem::replace(&mut site.requests, mpsc::unbounded_channel().1);
+            let receive = async {
+                let (body, response) = requests.recv().await.unwrap();
+                assert!(body.collect().await.unwrap().to_bytes() == content);
+                response
+            };
+            let (mut upload, mut response) = tokio::join!(send(&site), receive);
+            sleep(WAITING_TIME).await;
+            if stay.is_zero() {
+                response.send(Response::new("ok".into())).unwrap();
+            } else {
+                upload.close().await;
+                timeout(MAX_RELEASE_TIME, response.closed()).await.unwrap();
+            }
+            // The client's connection lasts as long as the exchange.
+            let Upload::Tcp(stream) = &mut upload else { panic!("HTTP/1 uses TCP") };
+            let _ = timeout(MAX_RELEASE_TIME, stream.read_to_end(&mut Vec::new())).await.unwrap();
+        });
+    }
 }
 
 #[test]

@@ -152,7 +152,12 @@ impl AsyncRead for SharedIo {
             inner.is_drained = read.is_pending();
             inner.had_activity |= read.is_ready();
             let uncredited = inner.tracker.state.uncredited;
-            inner.tracker.received(&buffer.filled()[before..], |head| inner.receiver.record(head));
+            inner.tracker.received(&buffer.filled()[before..], |head| {
+                inner.receiver.record(head);
+                if matches!(head.kind, frames::DATA | frames::HEADERS) {
+                    inner.io.activity().record_upload();
+                }
+            });
             if inner.tracker.state.uncredited < uncredited {
                 inner.io.activity().record_credit();
             }
@@ -161,6 +166,7 @@ impl AsyncRead for SharedIo {
         let is_end = result.is_err() || (space > 0 && buffer.remaining() == space);
         // The last requests of a flood are not served.
         if is_end && inner.io.activity().abuse().is_none() {
+            inner.io.activity().record_close();
             inner.end = End::Held(result);
             return Poll::Pending;
         }

@@ -19,7 +19,7 @@ use crate::forward::exchange;
 use crate::forward::hint_queue::HintQueue;
 use crate::forward::priority::{Priority, ScheduledBody};
 use crate::forward::stream::{Continue, content_length, finish_abandoned, split};
-use crate::http::body::{ClientBody, MAX_DISCARD_TIME, StallTimer};
+use crate::http::body::{ClientBody, Departure, MAX_DISCARD_TIME, StallTimer};
 use crate::http::headers;
 use crate::metrics::{Cut, RefusedRequest};
 use crate::peers::abuse::Abuse;
@@ -178,12 +178,15 @@ async fn answer(
     let is_abandoned = |error: &StreamError| {
         has_body && matches!(error, StreamError::Connection(_)) && shared.quic.has_client_left()
     };
+    let record_departure =
+        || shared.client.activity.set_departure(Departure::from_stay(shared.quic.stay()));
     // A request and its cancellation often arrive together. Don't forward those.
     if let Poll::Ready(Err(error)) = poll_fn(|cx| Poll::Ready(writer.stream.poll_end(cx))).await {
         if !is_abandoned(&error) {
             exchange::cancelled(client, &mut request.into_parts().0);
             return Err(error.into());
         }
+        record_departure();
         client.activity.mark_client_gone();
     }
     let is_head = request.method() == Method::HEAD;
@@ -209,6 +212,7 @@ async fn answer(
         match interim.await {
             Err(error) => {
                 if is_abandoned(&error) {
+                    record_departure();
                     Box::pin(finish_abandoned(answer, &shared.client.activity)).await;
                 }
                 return Err(error.into());

@@ -27,8 +27,12 @@ const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an upstream that has refused a request may pause reading its body.
 const REFUSED_UPLOAD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long an upstream has a complete request before it learns that the client has left. Many
-/// servers, such as Node's, then discard what their application has not read yet.
+/// A client that stays this long after its last byte is waiting for the response.
+const MIN_WAITING_TIME: Duration = Duration::from_millis(100);
+
+/// How long an upstream has a request that is not answered, and whose client never waited. When it
+/// learns that the client has left, Node discards what its application has not read yet. So do
+/// HTTP/2 servers.
 const MIN_READING_TIME: Duration = Duration::from_secs(1);
 
 /// A slow application gets a further second for this many bytes, up to what usual socket buffers
@@ -72,11 +76,27 @@ pub(crate) struct Progress {
     unsent: RefCell<Option<SendBuffer>>,
     /// The bytes that the last dropped [`RequestBody`] has yielded.
     sent: Cell<u64>,
-    /// Whether the client has left after it had sent the whole body.
-    is_abandoned: Cell<bool>,
+    /// Set once the client has left after it had sent the whole body.
+    departure: Cell<Option<Departure>>,
     /// Whether the upstream is ready for more data than the client has sent.
     awaits_client: Cell<bool>,
     failed: Cell<Option<UploadError>>,
+}
+
+/// Why a client has closed its connection before the response.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Departure {
+    /// It needs no response, like ffmpeg.
+    NeverWaited,
+    /// It has cancelled the request in the only way that HTTP/1 has.
+    GaveUp,
+}
+
+impl Departure {
+    /// Classifies a client by the time from its last byte to its close.
+    pub(crate) fn from_stay(stay: Duration) -> Self {
+        if stay < MIN_WAITING_TIME { Self::NeverWaited } else { Self::GaveUp }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -112,7 +132,7 @@ impl RequestBody {
             send_queue: RefCell::new(None),
             unsent: RefCell::new(None),
             sent: Cell::new(0),
-            is_abandoned: Cell::new(false),
+            departure: Cell::new(None),
             awaits_client: Cell::new(false),
             failed: Cell::new(None),
         });
@@ -243,20 +263,27 @@ impl Progress {
     ///
     /// # Errors
     ///
-    /// [`ForwardError::ClientGone`] if the body is incomplete, so that the request must be aborted.
-    pub(crate) fn abandon(&self) -> Result<(), ForwardError> {
-        if !self.is_abandoned.get()
-            && let Some(incoming) = &mut *self.incoming.borrow_mut()
-            && !incoming.has_arrived()
-        {
+    /// [`ForwardError::ClientGone`] if the rest of the body must not be delivered.
+    pub(crate) fn abandon(&self, departure: Departure) -> Result<(), ForwardError> {
+        if self.is_abandoned() {
+            return Ok(());
+        }
+        let may_continue = match departure {
+            Departure::NeverWaited => {
+                self.incoming.borrow_mut().as_mut().is_none_or(ClientBody::has_arrived)
+            }
+            // Only an orderly close is left to do.
+            Departure::GaveUp => self.is_delivered(),
+        };
+        if !may_continue {
             return Err(ForwardError::ClientGone);
         }
-        self.is_abandoned.set(true);
+        self.departure.set(Some(departure));
         Ok(())
     }
 
     pub(crate) fn is_abandoned(&self) -> bool {
-        self.is_abandoned.get()
+        self.departure.get().is_some()
     }
 
     /// Whether all of the body was written, and acknowledged if the connection carries no other.
@@ -275,7 +302,7 @@ impl Progress {
 
     /// Waits until the body is delivered, and returns when that happened. Returns `None` if the
     /// upstream accepts nothing for `stall`.
-    async fn await_delivery(&self) -> Option<Instant> {
+    pub(crate) async fn await_delivery(&self) -> Option<Instant> {
         if self.is_delivered() {
             return Some(self.last_progress.get());
         }
@@ -289,12 +316,11 @@ impl Progress {
         None
     }
 
-    /// Waits until a request that was just abandoned may be cancelled.
+    /// Waits until an abandoned request that has no response may be cancelled.
     pub(crate) async fn await_reading(&self) {
-        let abandoned = Instant::now();
-        let Some(delivered) = self.await_delivery().await else { return };
-        // A client that stayed has waited for the response and given up, as with a long poll.
-        if abandoned < delivered + MIN_READING_TIME {
+        if self.departure.get() == Some(Departure::NeverWaited)
+            && let Some(delivered) = self.await_delivery().await
+        {
             let seconds = self.sent.get().min(MAX_UNREAD_LEN) / READING_RATE;
             sleep_until(delivered + MIN_READING_TIME + Duration::from_secs(seconds)).await;
         }
@@ -428,9 +454,9 @@ mod tests {
         RequestBody::streaming(ClientBody::from_stream(body, None), STALL, u64::MAX, None)
     }
 
-    async fn seconds_until_cancelled(progress: &Progress) -> u64 {
+    async fn seconds_until_cancelled(progress: &Progress, stay: Duration) -> u64 {
         let start = Instant::now();
-        progress.abandon().unwrap();
+        progress.abandon(Departure::from_stay(stay)).unwrap();
         progress.await_reading().await;
         start.elapsed().as_secs()
     }
@@ -438,13 +464,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_upstream_gets_time_to_read_unless_the_client_has_waited() {
         for (len, stay, expected) in
-            [(100, 0, 1), (500_000, 0, 8), (2 << 20, 0, 17), (500_000, 2, 0)]
+            [(100, 0, 1), (500_000, 0, 8), (2 << 20, 50, 17), (500_000, 150, 0)]
         {
             let (mut body, progress) = upload(len);
             body.frame().await.unwrap().unwrap();
             drop(body);
-            sleep(Duration::from_secs(stay)).await;
-            assert_eq!(seconds_until_cancelled(&progress).await, expected, "{len} {stay}");
+            let seconds = seconds_until_cancelled(&progress, Duration::from_millis(stay)).await;
+            assert_eq!(seconds, expected, "{len} {stay}");
         }
     }
 
@@ -453,7 +479,7 @@ mod tests {
         let (mut body, progress) = upload(100_000);
         let _unwritten = body.frame().await;
         drop(body);
-        assert_eq!(seconds_until_cancelled(&progress).await, STALL.as_secs());
+        assert_eq!(seconds_until_cancelled(&progress, Duration::ZERO).await, STALL.as_secs());
         assert!(!progress.is_delivered());
     }
 }
