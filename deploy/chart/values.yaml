@@ -37,6 +37,7 @@ proxy:
   # Files that the settings refer to, mounted as /etc/hsm/NAME. No secrets: this is a ConfigMap.
   files: {}
   service: {type: LoadBalancer, loadBalancerClass: "", annotations: {}}
+  # With this memory request, the memory limit defaults to 1Gi. With another, set a limit too.
   resources: {requests: {cpu: 250m, memory: 128Mi}}
   # Additional volumes and their mounts, such as a Secret or static files.
   extraVolumes: []
@@ -126,6 +127,7 @@ gateway:
     settings:
       proxy: {workers: 2}
     files: {}
+    # The memory limit has the same default as in proxy.resources.
     resources: {requests: {cpu: 250m, memory: 128Mi}}
     extraVolumes: []
     extraVolumeMounts: []

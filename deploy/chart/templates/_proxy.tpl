@@ -3,6 +3,18 @@ The parts of a pod with a proxy. Each takes a map: root, component, values (of t
 sites, settings, user.
 */}}
 
+{{/*
+The resources, as JSON. Without a memory limit, a proxy would size its buffers for the whole node.
+A request that is not the default may exceed any limit that is chosen here.
+*/}}
+{{- define "hsm.proxy.resources" -}}
+{{- $resources := deepCopy (.values.resources | default dict) }}
+{{- if eq (dig "requests" "memory" "" $resources | toString) "128Mi" }}
+{{- $resources = mergeOverwrite (dict "limits" (dict "memory" "1Gi")) $resources }}
+{{- end }}
+{{- toJson $resources }}
+{{- end }}
+
 {{/* The settings with their defaults, as JSON. */}}
 {{- define "hsm.proxy.settings" -}}
 {{- $config := deepCopy .settings }}
@@ -61,7 +73,7 @@ proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
       {{- end }}
       {{- end }}
   env: {{- include "hsm.environment" .root | nindent 4 }}
-  resources: {{ toJson .values.resources }}
+  resources: {{ include "hsm.proxy.resources" . }}
   volumeMounts:
     - {name: scripts, mountPath: /scripts, readOnly: true}
     - {name: secrets, mountPath: /secrets, readOnly: true}
@@ -99,7 +111,7 @@ proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
     {{- end }}
   # Connections keep arriving until every node has seen that the pod is terminating.
   lifecycle: {preStop: {sleep: {seconds: 5}}}
-  resources: {{ toJson .values.resources }}
+  resources: {{ include "hsm.proxy.resources" . }}
   volumeMounts:
     - {name: config, mountPath: /etc/hsm, readOnly: true}
     - {name: prepared, mountPath: /secrets, readOnly: true}
