@@ -133,7 +133,7 @@ impl Client {
         // An open connection is either not logged in, or logged in as another user.
         let mut retry = RetryState::default();
         if let Some(connection) = &mut self.connection {
-            match connection.login(identity, self.engines.reply_deadline(deadline, &retry)) {
+            match connection.login(identity, self.engines.halfway(deadline, &retry)) {
                 Ok(()) => return Ok(()),
                 Err(cause) => retry.record_error(&self.engines.endpoints()[self.current], &cause),
             }
@@ -225,19 +225,16 @@ impl Client {
             if self.connection.is_none() {
                 self.reconnect(deadline, retry)?;
             }
-            let until = if info.quick && info.repeatable {
-                self.engines.reply_deadline(deadline, retry)
-            } else {
-                deadline
-            };
             if info.reads_store
-                && let Err(error) = self.prefer_contact(until, silence_limit)
+                && let Err(error) = self.prefer_contact(deadline, silence_limit)
             {
                 self.connection = None;
                 self.handle_request_error(error, info, retry, deadline)?;
             }
             let Some(connection) = &mut self.connection else { continue };
-            let response = match connection.round_trip(&body, info, until, silence_limit) {
+            let check_from = self.engines.halfway(deadline, retry);
+            let response = connection.round_trip(&body, info, check_from, deadline, silence_limit);
+            let response = match response {
                 Ok(response) => response,
                 Err(error) => {
                     self.connection = None;
@@ -259,7 +256,7 @@ impl Client {
                     };
                     may_log_in = false;
                     connection.on_session_ended(identity, &refusal);
-                    let until = self.engines.reply_deadline(deadline, retry);
+                    let until = self.engines.halfway(deadline, retry);
                     if let Err(cause) = connection.login(identity, until) {
                         self.connection = None;
                         retry.record_error(self.endpoint(), &cause);
@@ -312,14 +309,7 @@ impl Client {
                 Err(Error::TooLarge { operation: info.name, length, limit })
             }
             RequestError::Deadline { sent } if sent && !info.repeatable => Err(unknown),
-            RequestError::Deadline { .. } if Instant::now() >= deadline => {
-                Err(Error::DeadlineExceeded)
-            }
-            // The engine has used up its part of the time.
-            RequestError::Deadline { sent } => {
-                let lost = RequestError::Lost { cause: ConnectionError::Stalled, sent };
-                self.handle_request_error(lost, info, retry, deadline)
-            }
+            RequestError::Deadline { .. } => Err(Error::DeadlineExceeded),
             RequestError::Lost { sent, .. } if sent && !info.repeatable => Err(unknown),
             RequestError::Lost { cause, sent } => {
                 if sent {

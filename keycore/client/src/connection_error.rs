@@ -30,7 +30,7 @@ pub(crate) enum ConnectionError {
     Protocol(#[from] ProtocolError),
     #[error("no answer to {waiting_for} within {} ms", .after.as_millis())]
     Timeout { waiting_for: &'static str, after: Duration },
-    #[error("no reply within half of the remaining time")]
+    #[error("no reply, and the engine is not in contact with the shared store")]
     Stalled,
     #[error("{LOGIN_REFUSED}{0}")]
     Login(Refusal),

@@ -1,9 +1,6 @@
 //! The properties of an operation that the pool and the blocking client need.
 
-use keycore_wire::{
-    BackupChunk, BackupEnd, BackupEndBy, BackupList, Effect, Operation, Recorded, RefusalCode,
-    Repeat, SessionList, UnsealCluster,
-};
+use keycore_wire::{BackupList, Effect, Operation, Recorded, RefusalCode, Repeat, SessionList};
 
 /// The static properties of an operation.
 #[derive(Debug, Clone, Copy)]
@@ -22,8 +19,6 @@ pub(crate) struct OperationInfo {
     pub(crate) reads_store: bool,
     /// Whether the request or its reply contains a secret, so that their buffers must be zeroized.
     pub(crate) secret: bool,
-    /// Whether the request continues an unsealing or an upload, which no other engine knows of.
-    pub(crate) continues_at_engine: bool,
 }
 
 impl OperationInfo {
@@ -40,24 +35,17 @@ impl OperationInfo {
                 && T::ROW.opcode != SessionList::ROW.opcode
                 && T::ROW.opcode != BackupList::ROW.opcode,
             secret: T::SECRET,
-            continues_at_engine: T::ROW.opcode == UnsealCluster::ROW.opcode
-                || T::ROW.opcode == BackupChunk::ROW.opcode
-                || T::ROW.opcode == BackupEnd::ROW.opcode
-                || T::ROW.opcode == BackupEndBy::ROW.opcode,
         }
     }
 
     /// Returns whether the request can be retried after this refusal without executing it twice.
     pub(crate) fn may_retry_after(self, code: RefusalCode) -> bool {
-        // The next refusal would only say that nothing is in progress, and hide the cause.
-        if self.continues_at_engine && code == RefusalCode::AuditUnavailable {
-            return false;
-        }
         code.is_retryable() && (self.repeatable || was_not_executed(code))
     }
 }
 
-/// Returns whether a retryable refusal guarantees that the request had no effect.
+/// Returns whether a retryable refusal guarantees that the request had no effect. Engines before
+/// 0.7.0 also answer `AuditUnavailable` for a change that they have made.
 pub(crate) fn was_not_executed(code: RefusalCode) -> bool {
     matches!(
         code,
@@ -65,7 +53,6 @@ pub(crate) fn was_not_executed(code: RefusalCode) -> bool {
             | RefusalCode::NotLoggedIn
             | RefusalCode::SessionEnded
             | RefusalCode::Overloaded
-            | RefusalCode::AuditUnavailable
             | RefusalCode::ShuttingDown
             | RefusalCode::Sealed
             | RefusalCode::CutOff

@@ -14,7 +14,8 @@ use std::cell::RefCell;
 
 use keycore_wire::{
     Action, BackupEndBy, BackupRestore, Blame, DeviceList, Done, Effect, KeyOptions,
-    MAX_AUDIT_CONTEXT, Recorded, RefusalCode, Reply, Request, TlsSignTimed, UserName, ZeroizeKeys,
+    MAX_AUDIT_CONTEXT, Recorded, Refusal, RefusalCode, Repeat, Reply, Request, TlsSignTimed,
+    UserName, ZeroizeKeys,
 };
 
 use crate::approval::ApprovalQuery;
@@ -122,7 +123,7 @@ fn serve_untimed(
     let (result, session) = match audited.and(result) {
         Ok((reply, change)) => (Ok(reply), change),
         Err(denial) => (
-            Err(denial.refusal),
+            Err(for_failover(engine, request, &audit, denial.refusal)),
             audit.idle_session.map_or(SessionChange::Keep, SessionChange::IdleExpired),
         ),
     };
@@ -130,6 +131,24 @@ fn serve_untimed(
         engine.recent_signatures.insert(&signature.bytes);
     }
     PipelineOutcome::Finished(Finished { result, session })
+}
+
+/// Lets another machine make a user's change that can't be audited here. Clients repeat such a
+/// request only after `ReadOnly`, because older engines also say `AuditUnavailable` once it is made.
+fn for_failover(
+    engine: &Engine,
+    request: &Request<'_>,
+    audit: &AuditData,
+    mut refusal: Refusal,
+) -> Refusal {
+    if refusal.code == RefusalCode::AuditUnavailable
+        && request.row().repeat != Repeat::Safe
+        && audit.user.is_some()
+        && engine.is_shared()
+    {
+        refusal.code = RefusalCode::ReadOnly;
+    }
+    refusal
 }
 
 /// Whether the refusal may be due to replication lag: another machine may have just created or

@@ -49,10 +49,10 @@ impl Client {
             is_write: false,
             reads_store: false,
             secret: false,
-            continues_at_engine: false,
         };
         let silence_limit = self.silence_limit(info, deadline);
-        let until = self.engines.reply_deadline(deadline, &RetryState::default());
+        // The caller repeats the requests without a reply, each with its whole timeout.
+        let until = self.engines.halfway(deadline, &RetryState::default());
         let Some(connection) = &mut self.connection else { return };
         if connection.round_trip_batch(requests, until, silence_limit, on_reply).is_err() {
             self.connection = None;

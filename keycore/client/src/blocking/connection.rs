@@ -38,6 +38,7 @@ pub(super) struct Connection {
 enum Tag {
     Call(u64),
     Ping,
+    Health,
 }
 
 /// A request that got no reply. `sent` is true if the engine may have read all of it.
@@ -180,7 +181,8 @@ impl Connection {
             return Ok(freshness);
         }
         let info = const { OperationInfo::of::<StoreHealth>() };
-        let reply = self.round_trip(&encode(&StoreHealth), info, deadline, silence_limit)?;
+        let body = encode(&StoreHealth);
+        let reply = self.round_trip(&body, info, deadline, deadline, silence_limit)?;
         let (freshness, ttl) = Freshness::from_reply(&reply);
         self.freshness = Some((freshness, Instant::now() + ttl));
         Ok(freshness)
@@ -197,10 +199,14 @@ impl Connection {
     ///
     /// Pings the engine after `silence_limit` without data, and considers the connection lost after
     /// another `silence_limit`.
+    ///
+    /// From `check_from` on, a quick request asks for the engine's health instead. That tells a
+    /// hanging disk from a slow device: it needs a worker, and such an engine loses its contact.
     pub(super) fn round_trip(
         &mut self,
         body: &[u8],
         info: OperationInfo,
+        check_from: Instant,
         deadline: Instant,
         silence_limit: Duration,
     ) -> Result<WipedVec, RequestError> {
@@ -223,8 +229,14 @@ impl Connection {
                 .map_or(deadline, |limit| limit.min(deadline));
             let received = self.drive(until);
             sent |= self.session.unwritten().is_empty();
+            let is_checking = info.quick && Instant::now() >= check_from;
             match received.map_err(|cause| RequestError::Lost { cause, sent })? {
                 Received::Reply(reply_tag, body) if reply_tag == tag => return Ok(body),
+                Received::Reply(Tag::Health, body)
+                    if is_checking && Freshness::from_reply(&body).0 != Freshness::Current =>
+                {
+                    return Err(RequestError::Lost { cause: ConnectionError::Stalled, sent });
+                }
                 Received::Nothing if Instant::now() >= deadline => {
                     return Err(RequestError::Deadline { sent });
                 }
@@ -232,6 +244,9 @@ impl Connection {
                     let cause =
                         ConnectionError::Timeout { waiting_for: "a ping", after: silence_limit };
                     return Err(RequestError::Lost { cause, sent });
+                }
+                Received::Nothing if Instant::now() >= until && is_checking => {
+                    pinged = self.session.internal_request(Tag::Health, &StoreHealth).is_ok();
                 }
                 Received::Nothing if Instant::now() >= until => {
                     pinged = self.session.internal_request(Tag::Ping, &Ping).is_ok();

@@ -158,7 +158,7 @@ impl Engines {
             order.sort_by_cached_key(|&index| retry.failures(&self.endpoints[index]));
             for (&index, remaining) in order.iter().zip((1..=order.len()).rev()) {
                 let hello_deadline = attempt_deadline(deadline, remaining);
-                let login_deadline = self.reply_deadline(deadline, retry);
+                let login_deadline = self.halfway(deadline, retry);
                 match self.open(index, identity, hello_deadline, login_deadline) {
                     Ok((connection, hello)) => return Ok((index, connection, hello)),
                     Err(cause) => retry.record_error(&self.endpoints[index], &cause),
@@ -171,10 +171,9 @@ impl Engines {
         }
     }
 
-    /// Returns until when to wait for a login or a quick request. An engine whose disk hangs still
-    /// answers pings, so half of the time is kept while another machine may be left to try. The
-    /// engines of a single machine share its disk, and one of them gets all the time.
-    pub(super) fn reply_deadline(&self, deadline: Instant, retry: &RetryState) -> Instant {
+    /// Returns the time from which an engine may be left although it answers pings, as it does
+    /// while its disk hangs. That is `deadline` unless another machine may be left to try.
+    pub(super) fn halfway(&self, deadline: Instant, retry: &RetryState) -> Instant {
         let has_untried_engine = retry.engines.len() + 1 < self.endpoints.len();
         if !has_untried_engine || !self.spans_machines() {
             return deadline;

@@ -394,26 +394,43 @@ proptest::proptest! {
     }
 }
 
-/// Its disk may hang, for example.
-#[test]
-fn fails_over_from_a_machine_that_answers_only_pings() {
+/// Signs with a near engine that follows `script`, and a far one. Returns which one answered.
+fn near_or_far(script: fn(&Request<'_>) -> Action) -> usize {
     use crate::members::Distance;
-    for ignored in ["Login", "TlsSign"] {
-        let script = |index, engine: &mut FakeEngine, _: &Cluster| {
-            engine.script(move |request| match index {
-                0 if request.name() == ignored => Action::Ignore,
-                _ => Action::Reply,
-            });
-        };
-        run(2, script, |endpoints| {
-            let engines = endpoints.iter().cloned().zip([Distance::Near, Distance::OtherZone]);
-            let engines = super::Engines::with_distances(engines.collect(), Arc::default());
-            let deadline = Instant::now() + Duration::from_secs(6);
-            let mut client = engines.connect(Some(&identity()), deadline).unwrap();
-            sign(&mut client, b"message").unwrap();
-            assert_eq!(*client.endpoint(), endpoints[1]);
-        });
-    }
+    let near = |index, engine: &mut FakeEngine, _: &Cluster| {
+        if index == 0 {
+            engine.script(script);
+        }
+    };
+    run(2, near, |endpoints| {
+        let engines = endpoints.iter().cloned().zip([Distance::Near, Distance::OtherZone]);
+        let engines = super::Engines::with_distances(engines.collect(), Arc::default());
+        let deadline = Instant::now() + Duration::from_secs(8);
+        let mut client = engines.connect(Some(&identity()), deadline).unwrap();
+        sign(&mut client, b"message").unwrap();
+        endpoints.iter().position(|endpoint| endpoint == client.endpoint()).unwrap()
+    })
+}
+
+#[test]
+fn fails_over_from_a_machine_whose_disk_hangs_but_waits_for_a_slow_device() {
+    let hanging_login = |request: &Request<'_>| match request {
+        Request::Login(_) => Action::Ignore,
+        _ => Action::Reply,
+    };
+    let hanging_read = |request: &Request<'_>| match request {
+        Request::TlsSign(_) => Action::Ignore,
+        Request::StoreHealth(_) => Action::contact(false),
+        _ => Action::Reply,
+    };
+    let slow_device = |request: &Request<'_>| match request {
+        Request::TlsSign(_) => Action::Delay(Duration::from_millis(5_500)),
+        Request::StoreHealth(_) => Action::contact(true),
+        _ => Action::Reply,
+    };
+    let scripts: [fn(&Request<'_>) -> Action; 3] = [hanging_login, hanging_read, slow_device];
+    let clients = scripts.map(|script| std::thread::spawn(move || near_or_far(script)));
+    assert_eq!(clients.map(|client| client.join().unwrap()), [1, 1, 0]);
 }
 
 #[test]
@@ -424,7 +441,7 @@ fn a_change_whose_reply_is_lost_has_an_unknown_outcome_if_the_retries_are_refuse
             Request::UserLogout(_) if core::mem::take(&mut is_first) => {
                 Action::Bytes(vec![0xff; 8])
             }
-            Request::UserLogout(_) => Action::Refuse(RefusalCode::AuditUnavailable),
+            Request::UserLogout(_) => Action::Refuse(RefusalCode::ReadOnly),
             _ => Action::Reply,
         });
     };

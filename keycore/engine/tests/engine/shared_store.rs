@@ -69,6 +69,18 @@ fn a_session_ended_elsewhere_cannot_write_before_updates_arrive() {
 }
 
 #[test]
+fn a_full_disk_sends_a_change_that_cannot_be_repeated_to_another_machine() {
+    let cluster = Cluster::active(1);
+    let [mut local, mut remote, _] = clients(&cluster);
+    let key = new_key(&mut local, "key");
+    let full = &cluster.engines[1];
+    full.audit.broken.store(true, Ordering::SeqCst);
+    assert_eq!(remote.refused(&DeleteKey { key }), RefusalCode::ReadOnly);
+    assert_eq!(remote.refused(&sign(key)), RefusalCode::AuditUnavailable);
+    local.call(&DeleteKey { key }).unwrap();
+}
+
+#[test]
 fn a_cut_off_machine_is_read_only_and_signs_until_stale_for_elapses() {
     let cluster = Cluster::active(1);
     let isolated = &cluster.engines[1];

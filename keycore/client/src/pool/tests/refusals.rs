@@ -48,23 +48,19 @@ fn an_engine_with_a_full_disk_is_avoided_and_used_again_after_the_repair() {
     run(async {
         let setup = Setup::new(2).await;
         setup.engines[0].script(|request| match request {
-            Request::TlsSign(_) | Request::DeleteKey(_) => {
-                Action::Refuse(RefusalCode::AuditUnavailable)
-            }
+            Request::TlsSign(_) => Action::Refuse(RefusalCode::AuditUnavailable),
             _ => Action::Reply,
         });
-        for _ in 0..2 {
-            let delete = DeleteKey { key: KeyId([1; 16]) };
-            setup.pool.call(&delete, Instant::now() + Duration::from_secs(1)).await.unwrap();
+        for _ in 0..50 {
+            sign(&setup.pool, b"message", Duration::from_secs(1)).await.unwrap();
         }
-        assert!(sign_many(&setup.pool, 50).await.1.is_empty());
-        let count = |name| setup.engines[0].behaviour.count(name);
-        assert_eq!((count("DeleteKey"), count("TlsSign")), (1, 0));
+        let count = || setup.engines[0].behaviour.count("TlsSign");
+        assert_eq!(count(), 1, "the first refusal is enough");
 
         setup.engines[0].script(|_| Action::Reply);
         sleep(Duration::from_secs(6)).await;
         assert!(sign_many(&setup.pool, 50).await.1.is_empty());
-        assert!(count("TlsSign") > 0);
+        assert!(count() > 1);
     });
 }
 
