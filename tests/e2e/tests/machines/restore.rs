@@ -2,11 +2,10 @@
 
 use std::fs;
 
-use hsm_e2e::writers::{self, Rng, random_idempotency_key};
-use hsm_e2e::{PostgresServer, wait};
+use hsm_e2e::{PostgresServer, wait, writers};
 use hsm_hosts::PASSWORD;
 use keycore_client::Endpoint;
-use keycore_wire::{Attributes, GenerateKey, KeyAlgorithm, KeyTemplate};
+use keycore_wire::{AttributeChange, SetAttribute};
 
 use crate::loopback::{Etcd, Node, Store, unseal_secret};
 
@@ -36,17 +35,45 @@ fn a_recent_backup_is_restored() {
     restore_after(&Etcd::start(&[]), 70);
 }
 
+/// The entry of an interrupted attempt must not count as that of another machine.
+#[test]
+#[ignore = "needs etcd, sqlite3"]
+fn an_interrupted_publication_can_be_repeated() {
+    let etcd = Etcd::start(&[]);
+    let [mut node] = Node::cluster(&etcd);
+    let key = node.generate();
+    // This is the state after a crash just before the head is written.
+    node.stop();
+    node.sql("UPDATE copy SET standing = 1");
+    etcd.control(&["del", "/hsm/hsm/head"]).success();
+    node.start();
+    wait::eventually("the publication is aborted", || {
+        node.path("state/aborted-publication.json").exists()
+    });
+    // A new link process recognizes the entry only by its mark.
+    node.stop_link();
+    node.start_link();
+    assert!(node.retry_store("publish").contains("this is machine 0"));
+    node.generate();
+    assert!(node.signs(key));
+}
+
 fn restore_after(store: &impl Store, changes: usize) {
     let [mut first, mut second, mut third] = Node::cluster(store);
     let deleted = second.generate();
     let backup = create_backup(&mut second);
     second.delete(deleted);
+    // The changes cost less without machines that apply them one by one.
+    second.stop();
+    third.stop();
     make_changes(&first, changes);
+    third.start();
     let later = first.generate();
 
     // The restored machine was not number 0, and has a new unseal secret.
     move_to_new_name(&mut second);
     second.hsm(&format!("backup restore {backup} --identity identity.txt")).success();
+    a_name_that_the_former_founder_got_first_is_refused(&mut first, &mut second);
     second.retry_store("publish");
     let new = second.generate();
     assert!(second.signs(deleted) && !second.signs(later));
@@ -77,13 +104,33 @@ fn restore_after(store: &impl Store, changes: usize) {
     first.generate();
 }
 
+/// Gives the former machine 0 a name before `restored` has published under it.
+fn a_name_that_the_former_founder_got_first_is_refused(founder: &mut Node, restored: &mut Node) {
+    let [old, new] =
+        [&*founder, &*restored].map(|node| fs::read_to_string(node.path("link.toml")).unwrap());
+    let publish_is_refused = |node: &Node| {
+        wait::eventually("the name is refused", || {
+            let refused = node.store("publish");
+            assert_ne!(refused.code, Some(0), "{refused:?}");
+            refused.stderr.contains("name that no other machine has")
+        });
+    };
+    restart_link(founder, &format!("cluster = 'taken'\n{old}"));
+    // This advice appears once the machine has written its entry.
+    founder.await_status("don't use it");
+    restart_link(restored, &new.replace(NEW_NAME, "cluster = 'taken'\n"));
+    publish_is_refused(restored);
+    // The entry outlasts the machine.
+    restart_link(founder, &old);
+    publish_is_refused(restored);
+    restart_link(restored, &new);
+}
+
 /// Gives `old` the new name by mistake, and follows the advice to undo that.
 fn a_machine_with_the_previous_records_is_harmless(old: &mut Node, restored: &Node) {
     const DIAGNOSIS: &str = "has restored a backup into the shared store";
     let settings = fs::read_to_string(old.path("link.toml")).unwrap();
-    old.stop_link();
-    old.write("link.toml", &format!("{NEW_NAME}{settings}"));
-    old.start_link();
+    restart_link(old, &format!("{NEW_NAME}{settings}"));
     assert_eq!(old.await_status(DIAGNOSIS).code, Some(69));
     for line in ["accept", "publish", "publish --replace", "follow"] {
         wait::eventually(line, || {
@@ -98,11 +145,15 @@ fn a_machine_with_the_previous_records_is_harmless(old: &mut Node, restored: &No
     });
     restored.generate();
 
-    old.stop_link();
-    old.write("link.toml", &settings);
-    old.start_link();
+    restart_link(old, &settings);
     old.generate();
     restored.admin("cluster forget 2 --yes");
+}
+
+fn restart_link(node: &mut Node, settings: &str) {
+    node.stop_link();
+    node.write("link.toml", settings);
+    node.start_link();
 }
 
 /// Configures backups on the machine, and returns the path of the first.
@@ -121,15 +172,15 @@ fn create_backup(node: &mut Node) -> String {
     backups.max().unwrap().display().to_string()
 }
 
+/// Renames one key `count` times. Each is a commit, and the store stays small.
 fn make_changes(node: &Node, count: usize) {
     let endpoints = [Endpoint::Unix(node.path("run/engine-0.sock"))];
     let mut client = writers::log_in("web", PASSWORD, &endpoints);
-    let mut rng = Rng::new();
+    let key = node.generate();
     for number in 0..count {
-        let template = KeyTemplate::new(format!("k{number}").parse().unwrap(), Attributes::ENCRYPT);
-        let idempotency_key = random_idempotency_key(&mut rng);
-        let request = GenerateKey { idempotency_key, algorithm: KeyAlgorithm::Aes256, template };
-        wait::eventually("the key is generated", || client.call(&request).is_ok());
+        let change = AttributeChange::Label(format!("k{number}").parse().unwrap());
+        let request = SetAttribute { key, change };
+        wait::eventually("the key is renamed", || client.call(&request).is_ok());
     }
 }
 

@@ -1,15 +1,16 @@
 //! `hsm-engine store publish`: uploads this machine's records to the shared store.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use keycore_link::{Answer, ArchivedRecord, Commit, FromEngine, Head};
+use keycore_link::{Answer, ArchivedRecord, Commit, CommitId, FromEngine, Head};
 use keycore_store::ReplicationState;
 
 use super::requests::{BULK_TIMEOUT, random_id};
 use super::{Copier, CopyError, refused};
 use crate::link::follower::{self, SyncStatus};
-use crate::link::number;
-use crate::link::peers::Membership;
+use crate::link::peers::{Membership, Peer};
+use crate::link::{json_file, number};
 
 /// Maximum number of records and bytes per message.
 const MAX_BATCH_RECORDS: usize = 1000;
@@ -59,26 +60,69 @@ impl Copier {
         }
         let (machine, mark) = match follower::machine(&replication) {
             Some(known) => known,
-            None => (number::load(&self.config.state_dir), random_id()?),
+            None => match json_file::read(&self.aborted_mark_path()) {
+                Some(mark) => (number::load(&self.config.state_dir), mark),
+                None => (number::load(&self.config.state_dir), random_id()?),
+            },
         };
+        self.check_number_is_free(machine, mark)?;
         self.interrupted_since = None;
         self.copy.begin_publish(machine, mark)?;
+        let _may_be_missing = std::fs::remove_file(self.aborted_mark_path());
         let sent = self.copy.founding_commit().map_err(CopyError::from).and_then(|commit| {
             shared.map_or(Ok(()), |head| self.clear(head))?;
-            Ok((self.send_records(request_id)?, commit))
+            let sent = self.send_records(request_id)?;
+            // Another machine can take the number until this one has written its entry.
+            self.check_number_is_free(machine, mark)?;
+            Ok((sent, commit))
         });
         match sent {
             Ok((sent, commit)) => {
                 self.end_publication(commit)?;
                 self.link.state().record_counts = None;
                 self.await_contact();
+                self.check_number_is_free(machine, mark)?;
                 Ok(format!("{store} has all {sent} records; this is machine {machine}"))
             }
             Err(error) => {
-                self.copy.abort_publish()?;
+                self.abort_publication()?;
                 Err(error)
             }
         }
+    }
+
+    /// Fails if another machine has this one's number in the shared store, because that would
+    /// exclude this one. A machine writes its entry even under a name that has no cluster.
+    fn check_number_is_free(&self, number: u16, mark: CommitId) -> Result<(), CopyError> {
+        let state = self.link.state();
+        let mut entries = state.machines.0.iter().map(|seen| &seen.machine);
+        match entries.find(|entry| entry.number == number && entry.mark != mark) {
+            Some(holder) => Err(CopyError::Refused(format!(
+                "{} of a previous cluster has taken this machine's number in {}. Set a `cluster` \
+                 name that no other machine has in link.toml here, restart the link, and publish \
+                 again",
+                Peer::from(holder),
+                state.store_description
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the local store to its state before the publication. A standalone store has no mark,
+    /// so that is saved for the next attempt: the link may have written an entry with it.
+    fn abort_publication(&mut self) -> Result<(), CopyError> {
+        let identity = follower::machine(&self.copy.replication_state()?);
+        self.copy.abort_publish()?;
+        if let Some((_, mark)) = identity
+            && let ReplicationState::Own { .. } = self.copy.replication_state()?
+        {
+            json_file::write(&self.aborted_mark_path(), &mark)?;
+        }
+        Ok(())
+    }
+
+    fn aborted_mark_path(&self) -> PathBuf {
+        self.config.state_dir.join("aborted-publication.json")
     }
 
     /// Fails unless it is safe to overwrite the shared store with this machine's records.
@@ -173,7 +217,7 @@ impl Copier {
                  will check again, and `hsm-engine store status` shows the result",
             )),
             other => {
-                self.copy.abort_publish()?;
+                self.abort_publication()?;
                 Err(self.answer_error(other))
             }
         }
@@ -194,7 +238,7 @@ impl Copier {
             let commit = self.copy.founding_commit()?;
             self.copy.end_publish(&commit)?;
         } else if shared.is_some() || since.elapsed() >= INTERRUPTED_TIMEOUT {
-            self.copy.abort_publish()?;
+            self.abort_publication()?;
         }
         Ok(())
     }
