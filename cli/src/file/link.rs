@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FileType, Mode, OFlags};
+use rustix::fs::{FileType, Mode, OFlags, PROC_SUPER_MAGIC};
 use rustix::io::Errno;
 use rustix::process::Uid;
 
@@ -29,6 +29,12 @@ pub(super) fn resolve(path: &Path, user: Uid) -> io::Result<PathBuf> {
         if FileType::from_raw_mode(status.st_mode) != FileType::Symlink {
             return Ok(path);
         }
+        // Replacing the file behind /dev/fd/3 would discard the log of `3>>log`.
+        if rustix::fs::fstatfs(&link)?.f_type == PROC_SUPER_MAGIC {
+            return Err(io::Error::other(
+                "it leads to a file descriptor; name the file itself, or redirect `--out -`",
+            ));
+        }
         if status.st_uid != user.as_raw() && status.st_uid != 0 {
             return Err(io::Error::other(
                 "it is a symbolic link of another user; check its target, and name that file",
@@ -44,6 +50,7 @@ pub(super) fn resolve(path: &Path, user: Uid) -> io::Result<PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsRawFd;
     use std::os::unix::fs::{lchown, symlink};
 
     use super::*;
@@ -65,5 +72,22 @@ mod tests {
         }
         let error = resolve(&first, Uid::from_raw(4243)).unwrap_err();
         assert!(error.to_string().contains("another user"), "{error}");
+    }
+
+    #[test]
+    fn a_file_descriptor_is_not_followed() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = std::fs::File::create(directory.path().join("log")).unwrap();
+        let descriptor = PathBuf::from(format!("/dev/fd/{}", log.as_raw_fd()));
+        let link = directory.path().join("link");
+        symlink(&descriptor, &link).unwrap();
+        let user = rustix::process::geteuid();
+        for path in [descriptor, link] {
+            let error = resolve(&path, user).unwrap_err();
+            assert!(error.to_string().contains("file descriptor"), "{error}");
+        }
+        // A directory of /proc on the way is harmless, as in the path of a container's file.
+        let through = PathBuf::from(format!("/proc/self/root{}/log", directory.path().display()));
+        assert_eq!(resolve(&through, user).unwrap(), through);
     }
 }
