@@ -25,13 +25,17 @@ pub(crate) struct Delays {
     max_wait: Duration,
     /// The longest delay of a handshake for which a client was free.
     max_lag: Duration,
+    /// Handshakes that failed because the process could not open a socket.
+    pub(crate) out_of_files: u64,
 }
 
 impl Delays {
     /// Records the start of a handshake, which is one of `busy` concurrent ones.
     pub(crate) fn record(&mut self, busy: usize, wait: Duration, lag: Duration) {
         let waited = u64::from(!wait.is_zero());
-        self.merge(&Self { peak_clients: busy, waited, max_wait: wait, max_lag: lag });
+        let one =
+            Self { peak_clients: busy, waited, max_wait: wait, max_lag: lag, out_of_files: 0 };
+        self.merge(&one);
     }
 
     pub(crate) fn merge(&mut self, other: &Self) {
@@ -39,6 +43,7 @@ impl Delays {
         self.waited += other.waited;
         self.max_wait = self.max_wait.max(other.max_wait);
         self.max_lag = self.max_lag.max(other.max_lag);
+        self.out_of_files += other.out_of_files;
     }
 
     /// Describes each limit that a load with at most `clients` clients has reached.
@@ -52,6 +57,13 @@ impl Delays {
                 format_duration(self.max_wait)
             ));
         }
+        if self.out_of_files > 0 {
+            limits.push(format!(
+                "{} handshakes failed at its limit of open files (ulimit -Hn); raise that, or \
+                 lower --concurrency",
+                format_count(self.out_of_files)
+            ));
+        }
         if self.max_lag >= MIN_REPORTED_LAG {
             limits.push(format!(
                 "it lacked CPU time, so handshakes started up to {} late, which their latency \
@@ -63,15 +75,17 @@ impl Delays {
     }
 }
 
-/// Raises the limit of open files for `wanted` clients, and returns how many it allows.
-pub(crate) fn reserve_clients(wanted: u16) -> u16 {
-    keycore_files::raise_open_files(u64::from(wanted) + RESERVED_FILES);
-    wanted.min(max_clients_by_open_files())
+/// Returns the number of clients, and raises the limit of open files for them. Only `default` is
+/// lowered to fit that limit, because the reserve is a generous estimate.
+pub(crate) fn reserve_clients(given: Option<u16>, default: u16) -> u16 {
+    let clients = given.unwrap_or_else(|| default.min(max_clients_by_open_files()));
+    keycore_files::raise_open_files(u64::from(clients) + RESERVED_FILES);
+    clients
 }
 
-/// Returns whether the limit of open files allows no more than `clients` clients.
+/// Returns whether `clients` is the number that [`reserve_clients`] lowers a default to.
 pub(crate) fn is_limited_by_open_files(clients: u16) -> bool {
-    clients >= max_clients_by_open_files()
+    clients == max_clients_by_open_files()
 }
 
 /// Names the setting that limits the load to `clients` clients.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
+use rustix::io::Errno;
 
 use crate::failure::Failure;
 use crate::handshake::Negotiated;
@@ -69,6 +70,11 @@ impl Tally {
 
     pub(crate) fn failed(&mut self, failure: &Failure, latency: Duration, now: Instant) {
         self.slowest_failure = self.slowest_failure.max(latency);
+        if let Failure::Connect(error) = failure
+            && Errno::from_io_error(error) == Some(Errno::MFILE)
+        {
+            self.delays.out_of_files += 1;
+        }
         let entry = self.failures.entry(failure.category()).or_default();
         if entry.count == 0 {
             entry.example = failure.to_string();

@@ -16,6 +16,8 @@ fn a_missing_file_is_a_usage_error_that_names_it() {
     assert!(stderr.contains(file), "{stderr}");
 }
 
+const OUT_OF_FILES: &str = "handshakes failed at its limit of open files";
+
 /// Offers 200 handshakes to a server that never answers, with at most `files` open files.
 fn offer_to_a_silent_server(files: u32, options: &str) -> String {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -30,7 +32,8 @@ fn offer_to_a_silent_server(files: u32, options: &str) -> String {
     let mut command = Command::new("sh");
     command.args(["-c", &script, env!("CARGO_BIN_EXE_hsm-loadtest")]).arg(ca.path());
     let stdout = String::from_utf8(command.output().unwrap().stdout).unwrap();
-    assert!(stdout.contains(" 200  timeout"), "{stdout}");
+    // Each handshake reaches the server, unless the report says why not.
+    assert_ne!(stdout.contains(" 200  timeout"), stdout.contains(OUT_OF_FILES), "{stdout}");
     stdout
 }
 
@@ -38,8 +41,11 @@ fn offer_to_a_silent_server(files: u32, options: &str) -> String {
 fn a_rate_gets_the_clients_that_it_needs_or_the_limit_is_named() {
     let unlimited = offer_to_a_silent_server(1024, "");
     assert!(!unlimited.contains("allows only"), "{unlimited}");
-    let given = offer_to_a_silent_server(1024, "--concurrency 100");
+    let given = offer_to_a_silent_server(150, "--concurrency 100");
+    assert!(!given.contains(OUT_OF_FILES), "{given}");
     assert!(given.contains("--concurrency allows only 100 clients"), "{given}");
-    let few_files = offer_to_a_silent_server(164, "--concurrency 1000");
+    let few_files = offer_to_a_silent_server(164, "");
     assert!(few_files.contains("(ulimit -Hn) allows only 100 clients"), "{few_files}");
+    let too_many = offer_to_a_silent_server(164, "--concurrency 1000");
+    assert!(too_many.contains(OUT_OF_FILES), "{too_many}");
 }

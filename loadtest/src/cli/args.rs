@@ -370,7 +370,7 @@ impl LoadArgs {
         };
         let duration = LoadLimit::Duration(self.duration.unwrap_or(DEFAULT_DURATION));
         let default = if self.rate.is_some() { MAX_CLIENTS } else { DEFAULT_CONCURRENCY };
-        let concurrency = reserve_clients(self.concurrency.unwrap_or(default));
+        let concurrency = reserve_clients(self.concurrency, default);
         let mut target = new_target(&options, other_cas)?;
         // `TargetOptions` is released and exhaustive, so it can't carry the path.
         target.request.clone_from(&self.request);
