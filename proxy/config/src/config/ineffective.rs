@@ -33,6 +33,10 @@ pub(super) fn strip_prefix_warning(route: &RouteRule, settings: &SiteSettings) -
         Destination::Respond(_) => "the response is fixed: remove that line".to_owned(),
         Destination::Redirect(redirect) if !redirect.keeps_path() => {
             let to_keep_path = match route.site().and_then(|host| redirect.keeping_path(host)) {
+                // The listeners don't reveal the public port, which a firewall may translate.
+                Some(to) if redirect.is_relative() => {
+                    format!("write to = \"{to}\", with the port that visitors use unless it is 443")
+                }
                 Some(to) => format!("write to = \"{to}\""),
                 None => "use `pattern`, and its captures in `to`".to_owned(),
             };
@@ -125,9 +129,12 @@ mod tests {
     #[test]
     fn strip_prefix_without_effect_gets_a_warning() {
         for (to, expected) in [
-            ("redirect:/new/", "write to = \"redirect:https://a.example/new/\""),
+            ("redirect:/new/", "to = \"redirect:https://a.example/new/\", with the port"),
             ("redirect-temporary:/new", "to = \"redirect-temporary:https://a.example/new/\""),
-            ("redirect:https://b.example/new", "write to = \"redirect:https://b.example/new/\""),
+            (
+                "redirect:https://b.example/new",
+                "to = \"redirect:https://b.example/new/\"; otherwise",
+            ),
             ("redirect:/new?a=1", "use `pattern`"),
             ("redirect:https://b.example$request_uri", "use `pattern`"),
             ("redirect-303:https://b.example/", "use `pattern`"),
