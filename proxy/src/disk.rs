@@ -84,7 +84,7 @@ pub(crate) fn read_cached(file: &File, buffer: &mut [u8], offset: u64) -> Option
 }
 
 /// Only files in memory have seals. Unlike `fstatfs`, this never waits for a file server.
-pub(crate) fn is_in_memory(file: &File) -> bool {
+fn is_in_memory(file: &File) -> bool {
     rustix::fs::fcntl_get_seals(file).is_ok()
 }
 

@@ -37,6 +37,7 @@ mod target;
 pub(crate) mod tests;
 mod tunnel;
 mod url_rewrite;
+mod waiting_upload;
 
 use std::cell::{Cell, RefCell};
 use std::fmt::Display;
@@ -104,7 +105,6 @@ pub(crate) struct Forwarder {
     files: FileCache,
     request_spools: Rc<SpoolStorage>,
     response_spools: Rc<SpoolStorage>,
-    upload_spools: Rc<SpoolStorage>,
     timeouts: Timeouts,
     max_line_len: usize,
     clients: Arc<Clients>,
@@ -338,7 +338,6 @@ impl Forwarder {
             compressors: CompressorSlots::default(),
             files: FileCache::default(),
             response_spools: Rc::new(spools.for_responses()),
-            upload_spools: Rc::new(spools.for_uploads()),
             request_spools: Rc::new(spools),
             timeouts: timeouts.clone(),
             max_line_len,
@@ -351,7 +350,6 @@ impl Forwarder {
     pub(crate) fn with_spool_usage(mut self, usage: &SpoolUsage) -> Self {
         self.request_spools = Rc::new(SpoolStorage::new(&self.limits, usage));
         self.response_spools = Rc::new(self.request_spools.for_responses());
-        self.upload_spools = Rc::new(self.request_spools.for_uploads());
         self
     }
 

@@ -77,8 +77,12 @@ impl Pace {
 /// Keeps the kernel from accepting megabytes for a TCP peer that does not read. They would take
 /// memory, delay pings, and make the peer seem fast. Connections inherit this from their listener.
 pub(crate) fn limit_unsent(socket: &impl AsFd) {
+    limit_unsent_to(socket, LARGE_CHUNK);
+}
+
+pub(crate) fn limit_unsent_to(socket: &impl AsFd, bytes: usize) {
     // If this fails, the kernel only buffers more.
-    let _ = SockRef::from(socket).set_tcp_notsent_lowat(LARGE_CHUNK as u32);
+    let _ = SockRef::from(socket).set_tcp_notsent_lowat(bytes as u32);
 }
 
 #[cfg(test)]

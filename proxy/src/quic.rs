@@ -8,7 +8,6 @@ mod congestion;
 mod delivery;
 mod ids;
 mod listener;
-mod overflow;
 mod port;
 mod presence;
 mod socket;
@@ -16,7 +15,7 @@ mod streams;
 #[cfg(test)]
 mod tests;
 mod transport;
-mod window;
+mod unread;
 
 pub(crate) use delivery::Delivery;
 pub(crate) use listener::{Attempt, Listener, Settings, transport_settings};

@@ -1,13 +1,14 @@
 //! Byte queues for buffered bodies, in memory and in temporary files.
 //!
-//! Files are unlinked from the start, and are written and closed on the blocking pool.
+//! Files are unlinked from the start, and are written and closed on the blocking pool. Only if too
+//! many uploads wait for that does their worker write them itself, as in nginx.
 
 mod quota;
 #[cfg(test)]
 mod tests;
 
 use std::fs::{File, Permissions};
-use std::future::Future;
+use std::future::{self, Future};
 use std::io;
 use std::mem;
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -28,10 +29,11 @@ pub(crate) use quota::SpoolUsage;
 use quota::{Quota, Reservation};
 
 use crate::config::{Config, Limits};
-use crate::disk::{FileReader, is_in_memory};
+use crate::disk::FileReader;
 use crate::file_io;
 use crate::pace::MIN_CHUNK;
 use crate::throttle::Throttle;
+use crate::uploads::{memory_share, stream_window};
 
 /// The maximum number of bytes that one spool keeps in memory.
 const MAX_MEMORY: usize = 128 * 1024;
@@ -46,8 +48,8 @@ pub(crate) struct SpoolStorage {
     memory: Quota,
     disk: Quota,
     directory: Arc<Path>,
-    /// Whether a directory in memory, such as a tmpfs, counts as not writable.
-    needs_disk: bool,
+    /// The windows that clients may fill while their requests wait for a write.
+    waiting: Option<Quota>,
     writes: Arc<Semaphore>,
     log: Throttle,
 }
@@ -90,7 +92,7 @@ impl SpoolStorage {
             memory: usage.memory(limits.buffer_memory as u64),
             disk: usage.disk(limits.buffer_disk as u64),
             directory: directory(limits).into(),
-            needs_disk: false,
+            waiting: Some(usage.waiting(memory_share() as u64)),
             writes: Arc::new(Semaphore::new(MAX_WRITES)),
             log: Throttle::with_burst(1, LOG_PERIOD),
         }
@@ -103,15 +105,10 @@ impl SpoolStorage {
             memory: self.memory.half(),
             disk: self.disk.half(),
             directory: Arc::clone(&self.directory),
-            needs_disk: false,
+            waiting: None,
             writes: Arc::new(Semaphore::new(MAX_WRITES)),
             log: Throttle::with_burst(1, LOG_PERIOD),
         }
-    }
-
-    /// Returns the storage for [waiting uploads](crate::uploads). Its purpose is to free memory.
-    pub(crate) fn for_uploads(&self) -> Self {
-        Self { memory: self.memory.none(), needs_disk: true, ..self.for_responses() }
     }
 
     /// The most bytes that a spool can hold if it is the only one.
@@ -167,7 +164,7 @@ impl Spool {
         if !self.disk.grow_to(end) {
             self.storage.warn(format_args!(
                 "a body can't be buffered: above half of limits.buffer-disk, responses are \
-                 streamed and uploads wait; above all of it, buffered requests get 503"
+                 streamed; above all of it, buffered requests get 503"
             ));
             return Err(SpoolFull);
         }
@@ -175,23 +172,31 @@ impl Spool {
         let directory = Arc::clone(&self.storage.directory);
         let tail = mem::replace(&mut self.tail, Memory::new(&self.storage));
         let last = data.clone();
-        let needs_disk = self.storage.needs_disk;
-        let permit = Arc::clone(&self.storage.writes).acquire_owned();
-        let write = move |_permit| {
+        let write = move || {
             let file = file.map_or_else(|| create_file(&directory).map(Arc::new), Ok);
             let result = file.and_then(|file| {
-                if needs_disk && offset == 0 && is_in_memory(&file) {
-                    return Err(io::Error::other("it is in memory, not on a disk"));
-                }
                 file.write_all_at(&tail.bytes, offset)?;
                 file.write_all_at(&last, offset + tail.bytes.len() as u64)?;
                 Ok(file)
             });
             Write { result, tail, last }
         };
-        self.write = Some(Box::pin(async {
+        let mut window = self.storage.waiting.as_ref().map(Quota::reservation);
+        if let Some(window) = &mut window
+            && !window.grow_to(stream_window().into())
+        {
+            // A worker reads nothing while it writes, so clients can't outrun the disk.
+            self.write = Some(Box::pin(future::ready(Ok(write()))));
+            return Ok(());
+        }
+        let permit = Arc::clone(&self.storage.writes).acquire_owned();
+        self.write = Some(Box::pin(async move {
             let permit = permit.await;
-            spawn_blocking(|| write(permit)).await
+            spawn_blocking(move || {
+                let _held = (permit, window);
+                write()
+            })
+            .await
         }));
         Ok(())
     }
@@ -255,11 +260,6 @@ impl Spool {
         if let Some(reader) = &mut self.reader {
             *reader = FileReader::new(Arc::clone(reader.file()), 0);
         }
-    }
-
-    /// The unread bytes in the file.
-    pub(crate) fn len_on_disk(&self) -> u64 {
-        self.reader.as_ref().map_or(0, |reader| self.file_len - reader.offset())
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -37,6 +37,8 @@ pub struct SendState {
     pub congestion_window: u64,
     /// The smoothed round-trip time, or zero if none was measured.
     pub rtt: Duration,
+    /// The bytes that were written, and not sent yet.
+    pub unsent: u32,
 }
 
 /// Returns the state of a TCP socket that another object owns. It only reads counters, so a stale
@@ -60,6 +62,7 @@ pub fn send_state(socket: RawFd) -> io::Result<SendState> {
         acknowledged: info.tcpi_bytes_acked,
         is_empty: info.tcpi_unacked == 0 && info.tcpi_notsent_bytes == 0,
         congestion_window: u64::from(info.tcpi_snd_cwnd) * u64::from(info.tcpi_snd_mss),
+        unsent: info.tcpi_notsent_bytes,
         rtt: Duration::from_micros(info.tcpi_rtt.into()),
         quiet: Duration::from_millis(info.tcpi_last_data_sent.max(info.tcpi_last_ack_recv).into()),
     })

@@ -33,7 +33,7 @@ use super::stream::content_length;
 use super::target::{Target, add_missing_host, log_refused, origin_form};
 use super::tunnel::Tunnel;
 use super::url_rewrite::UrlRewriter;
-use super::{Client, Role, buffering, no_content};
+use super::{Client, Role, buffering, no_content, waiting_upload};
 use crate::config::{Redirect, UpstreamUrl};
 use crate::http::body::{ClientBody, ContinueGate, RequestBody};
 use crate::http::compression::AcceptedCoding;
@@ -47,6 +47,7 @@ use crate::peers::connection::Protocol;
 use crate::sites::Site;
 use crate::sites::resolution::Answer;
 use crate::sites::routes::RouteEntry;
+use crate::uploads::Charge;
 use crate::upstream::{Outgoing, ServerGroup, UpstreamResponse, Upstreams};
 
 /// Answers one request. Its upstream's Early Hints go to `hints`.
@@ -194,7 +195,21 @@ async fn forward(
         body = body.without_trailers(&headers::IdentityHeaders::Unusual);
     }
     let request = AccessRequest { client, site, info: &info, record };
-    let permit = match admit(request, &mut parts, body.size_hint().lower()).await {
+    let charge = waiting_upload::charge(&mut body, site.name());
+    let admitted = {
+        // An upload fills its window while an authentication service decides, too.
+        let mut admitting = pin!(admit(request, &mut parts, body.size_hint().lower()));
+        poll_fn(|cx| match waiting_upload::check(client, charge.as_ref(), cx) {
+            Ok(()) => admitting.as_mut().poll(cx),
+            Err(error) => {
+                let policy = site.policy_of(None);
+                let refusal = Refusal::Denied { policy, answer: Err(error), grant: None };
+                Poll::Ready(Err(Box::new(refusal)))
+            }
+        })
+        .await
+    };
+    let permit = match admitted {
         Ok(permit) => permit,
         Err(refusal) => {
             if let Refusal::Denied { policy, .. } = &*refusal {
@@ -256,6 +271,7 @@ async fn forward(
         expanded: &expanded,
         servers,
         hints,
+        charge: charge.as_ref(),
     };
     let mut response = match respond(&context, parts, body, add_headers).await {
         Ok(response) => response,
@@ -377,6 +393,8 @@ struct RequestContext<'a> {
     servers: Option<&'a UpstreamRecord>,
     /// `None` if the client gets no Early Hints.
     hints: Option<&'a HintQueue>,
+    /// `None` if the request has no large body.
+    charge: Option<&'a Rc<Charge>>,
 }
 
 /// Gets the response from the request's destination.
@@ -459,7 +477,7 @@ async fn to_upstream(
     mut body: ClientBody,
     add_headers: impl FnOnce(&mut RequestHead, Framing, Option<&Upgrade>),
 ) -> Result<Response<Source>, ForwardError> {
-    let RequestContext { client, permit, policy, info, servers, .. } = *context;
+    let RequestContext { client, permit, policy, info, servers, charge, .. } = *context;
     let timeouts = &client.forwarder.timeouts;
     let url_rewriting = policy.addresses;
     let route = permit.route().map(|entry| &entry.route);
@@ -477,6 +495,9 @@ async fn to_upstream(
     });
     let stall = policy.stall.unwrap_or(timeouts.stall);
     if policy.drops_body {
+        if let Some(charge) = charge {
+            charge.release();
+        }
         let body = std::mem::take(&mut body);
         Box::pin(buffering::request::discard(body, stall, permit.body_limit)).await?;
         parts.remove(&CONTENT_LENGTH);
@@ -487,6 +508,9 @@ async fn to_upstream(
         && upgrade.is_none()
         && buffering::request::is_allowed(&parts.headers, upstream)
     {
+        if let Some(charge) = charge {
+            charge.release();
+        }
         let limit = permit.body_limit;
         body = Box::pin(buffering::request::buffer(client, &mut parts, body, stall, limit)).await?;
     }
@@ -521,6 +545,9 @@ async fn to_upstream(
         let continue_gate = expects_continue.then(ContinueGate::default);
         let (body, progress) =
             RequestBody::streaming(body, stall, permit.body_limit, continue_gate.clone());
+        if let Some(charge) = charge {
+            progress.set_charge(charge);
+        }
         Outgoing {
             forwarded: parts.take_forwarded(),
             request: Box::new(parts.into_request(body)),
@@ -536,7 +563,12 @@ async fn to_upstream(
         let on_hint = |hint, server: &UpstreamUrl| forward_hint(context, rewriter, hint, server);
         let mut sending =
             pin!(upstreams.send(upstream, &client.connection, outgoing, servers, &on_hint));
-        poll_fn(|cx| {
+        // A request that the upstream has in full may have had its effect.
+        let uploading = || progress.as_ref().filter(|it| charge.is_some() && !it.has_ended());
+        let answered = poll_fn(|cx| {
+            if uploading().is_some() {
+                waiting_upload::check(client, charge, cx)?;
+            }
             if client.activity.is_client_gone() {
                 // Without a body to deliver, nothing keeps the request going.
                 let progress = progress.as_ref().ok_or(ForwardError::ClientGone)?;
@@ -549,7 +581,11 @@ async fn to_upstream(
                 (polled, _) => polled,
             }
         })
-        .await?
+        .await?;
+        if let (Some(charge), Some(progress)) = (charge, uploading()) {
+            waiting_upload::watch(client, charge, progress);
+        }
+        answered
     };
     let (mut head, lease) = upstream_response;
     if url_rewriting.rewrites_location {

@@ -19,7 +19,6 @@ mod shared_io;
 mod tests;
 mod tracker;
 mod unsent;
-mod window;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -40,14 +39,16 @@ use crate::http::http2::{DATA_FRAME_BUDGET, KeepAlive};
 use crate::http::http2_frames as frames;
 use crate::pace::MIN_CHUNK;
 use crate::peers::transport::Transport;
-use crate::uploads::{Grant, STREAM_WINDOW};
+use crate::uploads::stream_window;
 use request::NewStream;
 use shared_io::SharedIo;
 use unsent::UnsentLimit;
-use window::ReceiveWindow;
 
 /// Starts the streams of all connections of a worker.
 pub(super) type StreamPacer = pacer::Pacer<NewStream>;
+
+/// The largest possible window, as in nginx, so that no upload waits for another.
+const CONNECTION_WINDOW: u32 = i32::MAX as u32;
 
 /// How many bytes are buffered per stream at most, for a fast client.
 const MAX_SEND_BUFFER: usize = 128 * 1024;
@@ -66,7 +67,8 @@ pub(super) fn builder(limits: &Limits) -> Builder {
     builder
         .max_concurrent_streams(limits.http2_streams)
         .max_header_list_size(u32::try_from(limits.header_bytes).unwrap_or(u32::MAX))
-        .initial_window_size(STREAM_WINDOW)
+        .initial_window_size(stream_window())
+        .initial_connection_window_size(CONNECTION_WINDOW)
         .data_frame_budget(DATA_FRAME_BUDGET)
         .max_frame_size(frames::MAX_FRAME_SIZE)
         .max_send_buffer_size(MAX_SEND_BUFFER)
@@ -83,7 +85,6 @@ pub(super) struct Http2 {
     closing: bool,
     order: SendOrder,
     unsent: UnsentLimit,
-    window: ReceiveWindow,
 }
 
 enum State {
@@ -112,7 +113,6 @@ impl Http2 {
             closing: false,
             order: SendOrder::default(),
             unsent: UnsentLimit::default(),
-            window: ReceiveWindow::new(Grant::new()),
         }
     }
 
@@ -184,11 +184,6 @@ impl Http2 {
                         return Poll::Ready(Err(ServeError::PingTimeout));
                     }
                     let receiver = self.io.receiver();
-                    let storage = &self.client.forwarder.upload_spools;
-                    // A smaller window must apply before h2 returns the credit for what was read.
-                    if let Some(size) = self.window.poll_resize(cx, &self.io, storage) {
-                        connection.set_target_window_size(size);
-                    }
                     while let Poll::Ready(accepted) = connection.poll_accept(cx) {
                         let Some(accepted) = accepted else { return Poll::Ready(Ok(())) };
                         let (request, reply) = accepted?;
@@ -207,9 +202,7 @@ impl Http2 {
                         });
                     }
                     self.client.activity.set_has_streams(connection.has_streams());
-                    if let Some(size) = self.window.poll_resize(cx, &self.io, storage) {
-                        connection.set_target_window_size(size);
-                    }
+                    receiver.update_charges();
                     ready!(receiver.poll_join());
                 }
                 State::Hibernating => {
@@ -221,8 +214,7 @@ impl Http2 {
                         }
                         self.io.inner().unread(first);
                     }
-                    let connection =
-                        replay::resume(&self.client.forwarder.http2, &self.io, self.window.target);
+                    let connection = replay::resume(&self.client.forwarder.http2, &self.io);
                     self.serve(connection.ok_or(ServeError::ResumeFailed)?);
                 }
                 State::Closed => {
@@ -232,12 +224,6 @@ impl Http2 {
                 }
             }
         }
-    }
-}
-
-impl Drop for Http2 {
-    fn drop(&mut self) {
-        self.window.close(&self.io);
     }
 }
 

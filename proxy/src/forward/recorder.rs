@@ -16,7 +16,7 @@ use super::site_handle::SiteHandle;
 use crate::config::LogTarget;
 use crate::http::body::AbortReason;
 use crate::http::variables::RequestInfo;
-use crate::metrics::{Cut, Metrics, ServerError, WorkerRequests};
+use crate::metrics::{Cut, Metrics, ServerError, Shortage, WorkerRequests};
 use crate::observe::access_log::{AccessLog, Entry, RelayEntry, WorkerLog};
 use crate::observe::refused_requests::RefusedRequests;
 use crate::observe::traces::{HandshakeRecord, RequestTrace, Tracer};
@@ -127,6 +127,11 @@ impl Recorder {
         if let Some(log_data) = &mut record.log_data {
             log_data.site = Some(site);
         }
+    }
+
+    /// Reports that an upload for `site` was refused for lack of memory.
+    pub(super) fn record_refused_upload(&self, site: &str) {
+        self.metrics.shortages.record(Shortage::UploadMemory(site.into()));
     }
 
     /// Renders the metrics page.

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::SystemTime;
 
@@ -17,6 +18,7 @@ use super::response_body::ResponseBody;
 use crate::http::body::{BodyError, ClientBody, StreamBody};
 use crate::http::headers;
 pub(super) use crate::http::headers::content_length;
+use crate::uploads::Charge;
 
 /// Signals when `100 Continue` should be sent to a client that expects it.
 #[derive(Default)]
@@ -111,6 +113,10 @@ impl<B: Body<Data = Bytes, Error = BodyError> + Unpin> Body for CheckedBody<B> {
 impl<B: StreamBody> StreamBody for CheckedBody<B> {
     fn has_arrived(&mut self) -> bool {
         self.body.has_arrived()
+    }
+
+    fn set_charge(&mut self, charge: &Rc<Charge>) {
+        self.body.set_charge(charge);
     }
 }
 

@@ -7,5 +7,5 @@ mod send;
 
 pub(crate) use early_ack::EarlyAck;
 pub(crate) use keep_alive::KeepAlive;
-pub(crate) use recv::{DATA_FRAME_BUDGET, Receiver, RecvBody, UPDATE_LEN, Usage};
+pub(crate) use recv::{DATA_FRAME_BUDGET, Receiver, RecvBody};
 pub(crate) use send::BodyWriter;

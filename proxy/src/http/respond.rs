@@ -84,6 +84,8 @@ pub(crate) enum ForwardError {
     TooLargeToBuffer,
     #[error("limits.buffer-disk is reached, or limits.buffer-dir can't be written")]
     BufferFull,
+    #[error("the uploads that wait for their upstreams hold too much memory")]
+    UploadMemory,
     #[error("the request has more headers than limits.headers")]
     TooManyHeaders,
     #[error("timed out reading the request body")]
@@ -162,7 +164,7 @@ impl ForwardError {
             Self::UpstreamStatus(status) => *status,
             Self::Unauthorized { .. } => StatusCode::UNAUTHORIZED,
             Self::BodyTooLarge | Self::TooLargeToBuffer => StatusCode::PAYLOAD_TOO_LARGE,
-            Self::BufferFull | Self::NoPasswordFile | Self::NoAddressFile => {
+            Self::BufferFull | Self::UploadMemory | Self::NoPasswordFile | Self::NoAddressFile => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
             Self::TooManyHeaders => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
@@ -198,7 +200,11 @@ impl ForwardError {
         self.is_upstream_error()
             && !matches!(
                 self,
-                Self::ConnectionLimit(_) | Self::QueueFull | Self::NoServer | Self::NoUpgrade
+                Self::ConnectionLimit(_)
+                    | Self::QueueFull
+                    | Self::NoServer
+                    | Self::NoUpgrade
+                    | Self::UploadMemory
             )
     }
 
@@ -228,6 +234,7 @@ impl ForwardError {
             Self::AuthService(_) => "the authentication service failed to respond",
             Self::BodyTooLarge | Self::TooLargeToBuffer => "the request body is too large",
             Self::BufferFull => "there is no space to buffer the request body",
+            Self::UploadMemory => "too many uploads are waiting: try again later",
             Self::TooManyHeaders => "the request has too many headers",
             Self::BodyTimeout => "timed out reading the request body",
             Self::Unreachable(_) | Self::NoAddress(_) | Self::UpstreamTls(_) => {
@@ -253,6 +260,7 @@ impl ForwardError {
                 | Self::BodyTooLarge
                 | Self::TooLargeToBuffer
                 | Self::BufferFull
+                | Self::UploadMemory
                 | Self::BodyTimeout
                 | Self::ClientGone
                 | Self::MethodNotAllowed
@@ -273,6 +281,9 @@ impl ForwardError {
         }
         if let Self::TooManyRequests(limit) = self {
             headers.insert(RETRY_AFTER, HeaderValue::from(limit.1.as_secs() + 1));
+        }
+        if let Self::UploadMemory = self {
+            headers.insert(RETRY_AFTER, HeaderValue::from_static("10"));
         }
         if let Self::Unauthorized { challenge, .. } = self {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::clone(challenge));

@@ -25,6 +25,8 @@ pub(crate) enum Shortage {
     Cpu,
     /// At the site with this name.
     Signatures(Box<str>),
+    /// For the waiting uploads of the site with this name.
+    UploadMemory(Box<str>),
 }
 
 /// The latest occurrence of each shortage.
@@ -80,6 +82,11 @@ impl Shortage {
                 Kind::Overload,
                 "proxy.workers",
                 "a worker's CPU time is used up, so new clients give up",
+            ),
+            Self::UploadMemory(site) => Finding::critical(
+                Kind::UploadMemory,
+                site,
+                "uploads that wait for its upstream hold too much memory, so the newest get 503",
             ),
             Self::Signatures(site) => Finding::critical(
                 Kind::Overload,

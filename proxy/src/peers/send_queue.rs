@@ -56,6 +56,11 @@ impl SendQueue {
         Sample { progress, is_empty: state.is_empty }
     }
 
+    /// Returns the bytes that the kernel could not send yet, which costs a system call.
+    pub(crate) fn unsent(&self) -> usize {
+        tcp_send_queue::send_state(self.socket.load(Relaxed)).map_or(0, |it| it.unsent as usize)
+    }
+
     /// Returns the time of the last progress, given that of the `previous` one.
     pub(crate) fn last_progress(&self, previous: Instant) -> Instant {
         self.sample().progress.map_or(previous, |time| time.max(previous))

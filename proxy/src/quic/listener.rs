@@ -23,19 +23,16 @@ use super::ids::{self, IdGenerator};
 use super::port::Port;
 use super::socket::{Datagram, Registration, Socket};
 use super::transport::Transport;
+use super::unread::MAX_DATAGRAM_SIZE;
 use crate::config::{Limits, Timeouts};
 use crate::metrics::{Metrics, QuicEvent};
 use crate::throttle::Throttle;
-use crate::uploads::{BASE_WINDOW, STREAM_WINDOW};
+use crate::uploads::stream_window;
 
 /// The number of messages per read, and the size of each. The kernel may coalesce several datagrams
 /// from one client into a message (GRO).
 const BATCH_SIZE: usize = 16;
 const MESSAGE_SIZE: usize = 64 * 1024;
-
-/// Longer datagrams are dropped. This is the advertised limit, and it matters because one byte of
-/// stream data can keep its whole datagram in memory.
-const MAX_DATAGRAM_SIZE: usize = 1472;
 
 /// How many unacknowledged bytes are buffered for a client.
 const SEND_WINDOW: u64 = 4 << 20;
@@ -70,8 +67,9 @@ pub(crate) fn transport_settings(limits: &Limits, timeouts: &Timeouts) -> Arc<Tr
         .max_idle_timeout(Some(
             (timeouts.idle + IDLE_MARGIN).try_into().unwrap_or_else(|_| VarInt::MAX.into()),
         ))
-        .stream_receive_window(STREAM_WINDOW.into())
-        .receive_window(BASE_WINDOW.into())
+        .stream_receive_window(stream_window().into())
+        // Waiting uploads must block neither other uploads nor the heads of requests.
+        .receive_window(VarInt::MAX)
         .send_window(SEND_WINDOW)
         .crypto_buffer_size(CRYPTO_BUFFER_SIZE)
         .datagram_receive_buffer_size(None);

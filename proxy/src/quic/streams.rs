@@ -1,22 +1,18 @@
 //! An established connection and its streams, for the tasks of one worker.
 
 use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::io;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quinn_proto::{ConnectionError, Dir, ReadError, StreamId, VarInt, WriteError};
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
-use super::overflow::Overflow;
 use super::transport::{NO_ERROR, Transport, WakeEvent};
-use crate::boxed::spawn_local;
-use crate::spool::SpoolStorage;
-use crate::uploads::STREAM_WINDOW;
+use crate::uploads::Charge;
 
 /// `H3_REQUEST_CANCELLED`, for a stream that is dropped before it is fully acknowledged.
 const CANCELLED: u32 = 0x10c;
@@ -28,14 +24,6 @@ pub(crate) enum StreamError {
     Cancelled,
     #[error(transparent)]
     Connection(#[from] ConnectionError),
-    #[error("the upload's temporary file can't be read: {0}")]
-    File(io::ErrorKind),
-}
-
-impl From<io::ErrorKind> for StreamError {
-    fn from(kind: io::ErrorKind) -> Self {
-        Self::File(kind)
-    }
 }
 
 /// A shared handle to an established connection.
@@ -79,9 +67,6 @@ impl Connection {
         cx: &Context<'_>,
     ) -> Poll<Result<(SendStream, RecvStream), ConnectionError>> {
         let id = ready!(self.poll_accept(Dir::Bi, cx))?;
-        let mut transport = self.0.borrow_mut();
-        let requests = transport.connection.streams().remote_open_streams(Dir::Bi);
-        transport.change_window(|window| window.expect_requests(requests as usize));
         Poll::Ready(Ok((self.send_stream(id), self.recv_stream(id))))
     }
 
@@ -160,6 +145,12 @@ impl Connection {
             if chunks.finalize().should_transmit() {
                 transport.registration.wake();
             }
+            if let Some(unread) = transport.unread.get_mut(&id) {
+                match &read {
+                    Ok(Some(chunk)) => unread.record_read(chunk.bytes.len()),
+                    _ => unread.record_blocked(),
+                }
+            }
             match read {
                 Ok(chunk) => Some(Ok(chunk.map(|chunk| chunk.bytes))),
                 Err(ReadError::Reset(_)) => Some(Err(StreamError::Cancelled)),
@@ -196,7 +187,7 @@ impl Connection {
     }
 
     fn recv_stream(&self, id: StreamId) -> RecvStream {
-        RecvStream { connection: self.clone(), id, code: NO_ERROR, credit: Credit::Reserved(0) }
+        RecvStream { connection: self.clone(), id, code: NO_ERROR, read_ahead: VecDeque::new() }
     }
 }
 
@@ -205,15 +196,8 @@ pub(crate) struct RecvStream {
     connection: Connection,
     id: StreamId,
     code: u32,
-    credit: Credit,
-}
-
-/// Why the unread data of a stream blocks no other stream.
-enum Credit {
-    /// The connection's window has this many bytes for it.
-    Reserved(usize),
-    /// It is taken from quinn as it arrives, by `task` unless the connection is closed.
-    Missing { wanted: usize, overflow: Rc<Overflow<StreamError>>, task: Option<JoinHandle<()>> },
+    /// The results of the reads of [`Self::has_arrived`].
+    read_ahead: VecDeque<Result<Option<Bytes>, StreamError>>,
 }
 
 impl RecvStream {
@@ -222,71 +206,29 @@ impl RecvStream {
         &mut self,
         cx: &Context<'_>,
     ) -> Poll<Result<Option<Bytes>, StreamError>> {
-        if let Credit::Missing { wanted, overflow, task } = &self.credit {
-            if !(overflow.is_idle() && self.reserve(*wanted)) {
-                return overflow.poll_read(cx);
-            }
-            task.iter().for_each(JoinHandle::abort);
-            self.credit = Credit::Reserved(*wanted);
+        match self.read_ahead.pop_front() {
+            Some(read) => Poll::Ready(read),
+            None => self.connection.poll_read(self.id, cx),
         }
-        self.connection.poll_read(self.id, cx)
     }
 
-    /// Makes sure that an upload of `length` bytes blocks no other stream while it is not read.
-    pub(crate) fn begin_upload(&mut self, length: Option<u64>, storage: &Rc<SpoolStorage>) {
-        let wanted = length.unwrap_or(u64::MAX).min(STREAM_WINDOW.into()) as usize;
-        if self.reserve(wanted) {
-            self.credit = Credit::Reserved(wanted);
-            return;
-        }
-        let overflow = Rc::new(Overflow::new());
-        let shared = Rc::clone(&overflow);
-        let storage = Rc::clone(storage);
-        let connection = self.connection.clone();
-        let id = self.id;
-        let task = spawn_local(async move {
-            shared.fill(&storage, |cx| connection.poll_read(id, cx)).await;
-        });
-        self.credit = Credit::Missing { wanted, overflow, task: Some(task) };
-    }
-
-    /// Records that only `length` bytes of the upload are left to read.
-    pub(crate) fn set_remaining(&mut self, length: u64) {
-        let length = length.min(STREAM_WINDOW.into()) as usize;
-        match &mut self.credit {
-            Credit::Reserved(reserved) if length < *reserved => {
-                let consumed = *reserved - length;
-                *reserved = length;
-                self.connection.0.borrow_mut().change_window(|window| window.consume(consumed));
-            }
-            Credit::Reserved(_) => {}
-            Credit::Missing { wanted, .. } => *wanted = length,
-        }
+    /// Counts the unread bytes in `charge`.
+    pub(crate) fn set_charge(&self, charge: &Rc<Charge>) {
+        self.connection.0.borrow_mut().unread.entry(self.id).or_default().set_charge(charge);
     }
 
     /// Whether the stream's end arrived before its connection was closed. quinn shows that only to
     /// a reader.
     pub(crate) fn has_arrived(&mut self) -> bool {
-        let overflow = match &self.credit {
-            Credit::Missing { overflow, .. } => Rc::clone(overflow),
-            Credit::Reserved(_) => {
-                let overflow = Rc::new(Overflow::new());
-                self.credit =
-                    Credit::Missing { wanted: 0, overflow: Rc::clone(&overflow), task: None };
-                overflow
-            }
-        };
+        // The bytes only move, so their charge stays.
+        self.connection.0.borrow_mut().unread.remove(&self.id);
         let cx = Context::from_waker(Waker::noop());
-        while overflow.end().is_none()
+        while matches!(self.read_ahead.back(), None | Some(Ok(Some(_))))
             && let Poll::Ready(read) = self.connection.poll_read(self.id, &cx)
         {
-            overflow.push(read);
+            self.read_ahead.push_back(read);
         }
-        matches!(overflow.end(), Some(Ok(())))
-    }
-
-    fn reserve(&self, bytes: usize) -> bool {
-        self.connection.0.borrow_mut().change_window(|window| window.reserve(bytes))
+        matches!(self.read_ahead.back(), Some(Ok(None)))
     }
 
     /// Sets the error code of the `STOP_SENDING` that dropping the stream sends.
@@ -299,10 +241,7 @@ impl Drop for RecvStream {
     fn drop(&mut self) {
         let mut transport = self.connection.0.borrow_mut();
         transport.waiting.remove(&WakeEvent::Read(self.id));
-        match &self.credit {
-            Credit::Reserved(bytes) => transport.change_window(|window| window.release(*bytes)),
-            Credit::Missing { task, .. } => task.iter().for_each(JoinHandle::abort),
-        }
+        transport.unread.remove(&self.id);
         if transport.connection.recv_stream(self.id).stop(VarInt::from_u32(self.code)).is_ok()
             || transport.is_near_stream_limit()
         {

@@ -19,10 +19,9 @@ use tokio::time::{Sleep, sleep};
 use super::delivery::ConnectionProgress;
 use super::ids;
 use super::socket::{Datagram, Registration};
-use super::window::ReceiveWindow;
+use super::unread::Unread;
 use crate::boxed;
 use crate::metrics::QuicEvent;
-use crate::uploads::Grant;
 
 /// The maximum number of datagrams per system call with GSO. Their total size must be below 64 KiB.
 const MAX_SEGMENTS: usize = 32;
@@ -49,7 +48,8 @@ pub(crate) struct Transport {
     handle: ConnectionHandle,
     pub(super) connection: Connection,
     pub(super) registration: Registration,
-    window: ReceiveWindow,
+    /// A stream has an entry from its second frame on, or once it is an upload.
+    pub(super) unread: HashMap<StreamId, Unread>,
     pub(super) progress: ConnectionProgress,
     /// A lower bound of the stream data that quinn has not sent yet, which it does not report.
     /// Whole datagrams are subtracted from what was written.
@@ -91,7 +91,7 @@ impl Transport {
             handle,
             remote: connection.remote_address(),
             connection,
-            window: ReceiveWindow::new(Grant::new()),
+            unread: HashMap::new(),
             progress: ConnectionProgress::default(),
             registration,
             timer: Box::pin(sleep(Duration::ZERO)),
@@ -197,17 +197,6 @@ impl Transport {
         }
     }
 
-    /// Applies `change` to the receive window, and passes its new size to quinn.
-    pub(super) fn change_window<T>(&mut self, change: impl FnOnce(&mut ReceiveWindow) -> T) -> T {
-        let before = self.window.size();
-        let result = change(&mut self.window);
-        if self.window.size() != before {
-            self.connection.set_receive_window(self.window.size().into());
-            self.registration.wake();
-        }
-        result
-    }
-
     /// Returns the idle timeout that the client has announced, if it has one.
     pub(super) fn client_idle_timeout(&self) -> Option<Duration> {
         // quinn exposes transport parameters only in their wire format.
@@ -300,7 +289,11 @@ impl Transport {
             }
             Event::ConnectionLost { reason } => return self.terminate(reason),
             Event::Stream(StreamEvent::Opened { dir }) => WakeEvent::Stream(dir),
-            Event::Stream(StreamEvent::Readable { id }) => WakeEvent::Read(id),
+            Event::Stream(StreamEvent::Readable { id }) => {
+                // quinn reports each frame.
+                self.unread.entry(id).or_default().record_frame();
+                WakeEvent::Read(id)
+            }
             Event::Stream(
                 StreamEvent::Writable { id }
                 | StreamEvent::Stopped { id, .. }

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering::Relaxed;
 pub(crate) struct SpoolUsage {
     memory: Arc<AtomicU64>,
     disk: Arc<AtomicU64>,
+    waiting: Arc<AtomicU64>,
 }
 
 /// A shared counter of bytes, and its limit in the current configuration.
@@ -29,6 +30,10 @@ impl SpoolUsage {
         Quota { used: Arc::clone(&self.memory), limit }
     }
 
+    pub(super) fn waiting(&self, limit: u64) -> Quota {
+        Quota { used: Arc::clone(&self.waiting), limit }
+    }
+
     pub(super) fn disk(&self, limit: u64) -> Quota {
         Quota { used: Arc::clone(&self.disk), limit }
     }
@@ -42,11 +47,6 @@ impl Quota {
     /// Returns a quota that is exhausted when half of this one is in use.
     pub(super) fn half(&self) -> Self {
         Self { used: Arc::clone(&self.used), limit: self.limit / 2 }
-    }
-
-    /// Returns a quota that is always exhausted.
-    pub(super) fn none(&self) -> Self {
-        Self { used: Arc::clone(&self.used), limit: 0 }
     }
 
     /// Returns an empty reservation.

@@ -30,12 +30,13 @@ use crate::http::body::RequestBody;
 use crate::http::headers::ForwardedHeaders;
 use crate::http::respond::ForwardError;
 use crate::http::upstream_error::UpstreamError;
-use crate::pace::limit_unsent;
+use crate::pace::limit_unsent_to;
 use crate::pause;
 use crate::peers::connection::ClientConnection;
 use crate::peers::postgres;
 use crate::peers::proxy_protocol::local_header;
 use crate::throttle::Throttle;
+use crate::uploads::send_limit;
 
 /// The age from which a connection gets no further requests, as in nginx. Otherwise a busy one
 /// would never move to a new server behind a load balancer.
@@ -392,7 +393,7 @@ pub(super) async fn connect(
     let connected = server.addresses.connect(endpoint, can_fall_back).await;
     let mut stream = connected.map_err(ForwardError::Unreachable)?;
     if let Stream::Tcp(tcp) = &stream {
-        limit_unsent(tcp);
+        limit_unsent_to(tcp, send_limit());
     }
     // The PROXY header precedes TLS, because it is meant for the program that accepts.
     stream.write_all(header).await.map_err(ForwardError::Unreachable)?;

@@ -26,6 +26,9 @@ const OTHER_DESCRIPTORS: usize = 24;
 /// The memory that justifies a worker, with its caches and buffers.
 const MIB_PER_WORKER: usize = 16;
 
+/// Buffered bodies get at most this fraction of the memory. Their sockets need more.
+const BUFFER_MEMORY_DIVISOR: usize = 16;
+
 impl Config {
     /// Returns the number of workers. By default there is one for each core, but they leave half of
     /// the descriptors to clients, and half of the tasks to the new process of an upgrade.
@@ -70,18 +73,26 @@ impl Config {
         shortages
     }
 
-    /// Raises the limits that workers divide among themselves, unless the source `text` sets them.
+    /// Raises the limits that workers divide among themselves, and lowers `buffer-memory` to fit the
+    /// memory, unless the source `text` sets them.
     #[doc(hidden)]
     pub fn fit_limits(&mut self, text: &str, resources: Resources) {
         let workers = self.workers(resources);
         let limits = &mut self.limits;
         // Most machines need no change, and so no further parse.
         let mut file = None;
+        let mut is_default = |key: &str| match file.get_or_insert_with(|| DeTable::parse(text)) {
+            Ok(file) => {
+                file.get_ref().get("limits").is_none_or(|it| it.get_ref().get(key).is_none())
+            }
+            Err(_) => false,
+        };
+        let buffer_memory = resources.memory_mib.saturating_mul(1 << 20) / BUFFER_MEMORY_DIVISOR;
+        if buffer_memory < limits.buffer_memory && is_default("buffer-memory") {
+            limits.buffer_memory = buffer_memory;
+        }
         let mut raise = |key: &str, limit: &mut usize, fitted: usize| {
-            if fitted > *limit
-                && let Ok(file) = file.get_or_insert_with(|| DeTable::parse(text))
-                && file.get_ref().get("limits").is_none_or(|it| it.get_ref().get(key).is_none())
-            {
+            if fitted > *limit && is_default(key) {
                 *limit = fitted;
             }
         };
@@ -111,6 +122,19 @@ mod tests {
     use super::*;
 
     const TEXT: &str = "hsm.engines = ['/0.sock', '/1.sock']\nproxy.listen = ['127.0.0.1:443']\n";
+
+    #[test]
+    fn buffer_memory_fits_the_memory_unless_it_is_set() {
+        let set = "limits.buffer-memory = '64MiB'";
+        for (memory_mib, line, expected) in [(64, "", 4), (4096, "", 64), (64, set, 64)] {
+            let text = format!("{TEXT}{line}");
+            let mut config = Config::parse(&text).unwrap();
+            let mut resources = Resources::with_cores(2);
+            resources.memory_mib = memory_mib;
+            config.fit_limits(&text, resources);
+            assert_eq!(config.limits.buffer_memory, expected << 20);
+        }
+    }
 
     #[test]
     fn only_omitted_limits_fit_the_machine() {

@@ -15,8 +15,8 @@ use crate::forward::Client;
 use crate::http::body::{BodyError, ClientBody, RequestBody, StoredBody};
 use crate::http::headers::RequestHead;
 use crate::http::respond::ForwardError;
-use crate::pace::LARGE_CHUNK;
 use crate::spool::{Spool, SpoolFull};
+use crate::uploads::send_limit;
 use crate::upstream::ServerGroup;
 
 /// A body that was received in full.
@@ -102,7 +102,7 @@ impl Body for BufferedBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let chunk = ready!(self.spool.poll_pop(cx, LARGE_CHUNK)).map_err(BodyError::File)?;
+        let chunk = ready!(self.spool.poll_pop(cx, send_limit())).map_err(BodyError::File)?;
         let chunk = chunk.or_else(|| self.tail.clone().filter(|_| self.remaining > 0));
         self.remaining -= chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
         Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk))))

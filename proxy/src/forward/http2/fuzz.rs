@@ -206,7 +206,7 @@ impl Server {
         let is_idle = self.connection.as_ref().is_some_and(|connection| !connection.has_streams());
         if is_idle && self.io.prepare_hibernation() {
             self.connection = None;
-            self.connection = replay::resume(&self.builder, &self.io, crate::uploads::BASE_WINDOW);
+            self.connection = replay::resume(&self.builder, &self.io);
             assert!(self.connection.is_some(), "the connection can't be resumed");
         }
     }

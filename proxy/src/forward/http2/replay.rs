@@ -6,7 +6,6 @@
 //! * The request uses the client's last stream id, so that earlier streams count as closed.
 //! * The response consumes the part of the initial flow control window that the client has not
 //!   replenished.
-//! * The request's body consumes the credit that the client does not have.
 //! * The request's trailers repopulate the HPACK decoder table.
 //!
 //! The HPACK encoder table starts empty. The client's copy still has old entries, but they are
@@ -22,6 +21,7 @@ use bytes::Bytes;
 use h2::server::{Builder, Connection};
 use http::Response;
 
+use super::CONNECTION_WINDOW;
 use super::frames::{self, ACK, END_HEADERS, END_STREAM, write_frame};
 use super::hpack::TABLE_SIZE;
 use super::shared_io::SharedIo;
@@ -34,24 +34,17 @@ static FILLER: [u8; INITIAL_WINDOW as usize] = [0; INITIAL_WINDOW as usize];
 
 /// Returns an h2 connection that continues where the previous one on `io` stopped, or `None` if h2
 /// does not behave as expected.
-pub(super) fn resume(
-    builder: &Builder,
-    io: &SharedIo,
-    target_window: u32,
-) -> Option<Connection<SharedIo, Bytes>> {
+pub(super) fn resume(builder: &Builder, io: &SharedIo) -> Option<Connection<SharedIo, Bytes>> {
     // Every step completes in a single poll, so no waker is needed.
     let cx = &mut Context::from_waker(Waker::noop());
     let tracker = io.tracker();
     let state = &tracker.state;
     let first_frames = first_frames(state);
     let credit = u32::try_from(state.receive_window).ok()?;
-    // h2 does not announce a small increase.
-    let announced =
-        if credit > INITIAL_WINDOW { credit.max(2 * INITIAL_WINDOW) } else { INITIAL_WINDOW };
-    let last_frames = last_frames(state, (announced - credit) as usize)?;
+    let last_frames = last_frames(state)?;
     let used = usize::try_from(i64::from(INITIAL_WINDOW) - state.send_window).unwrap_or(0);
     let mut builder = builder.clone();
-    builder.initial_connection_window_size(announced);
+    builder.initial_connection_window_size(credit);
     drop(tracker);
 
     io.start_replay(first_frames);
@@ -66,12 +59,10 @@ pub(super) fn resume(
     let mut is_healthy = connection.poll_closed(cx).is_pending();
     io.start_replay(last_frames);
     is_healthy &= connection.poll_closed(cx).is_pending();
-    // Dropping the body must not return its credit.
-    connection.set_target_window_size(credit);
     drop((request, reply, body));
     is_healthy &= connection.poll_closed(cx).is_pending();
     is_healthy &= io.end_replay() && !connection.has_streams();
-    connection.set_target_window_size(target_window);
+    connection.set_target_window_size(CONNECTION_WINDOW);
     is_healthy.then_some(connection)
 }
 
@@ -85,13 +76,10 @@ fn first_frames(state: &ConnectionState) -> Vec<u8> {
     input
 }
 
-/// Returns the remaining frames: the body, the trailers, the client's settings, and a window update
-/// if the send window has grown.
-fn last_frames(state: &ConnectionState, body_len: usize) -> Option<Vec<u8>> {
+/// Returns the remaining frames: the trailers, the client's settings, and a window update if the
+/// send window has grown.
+fn last_frames(state: &ConnectionState) -> Option<Vec<u8>> {
     let mut input = Vec::new();
-    for chunk in FILLER.get(..body_len)?.chunks(frames::MAX_FRAME_SIZE as usize) {
-        write_frame(frames::DATA, 0, state.last_stream, chunk, &mut input);
-    }
     let flags = END_HEADERS | END_STREAM;
     write_frame(frames::HEADERS, flags, state.last_stream, &state.table.block(), &mut input);
     let mut values = state.settings;

@@ -23,6 +23,7 @@ use crate::http::body::{BodyError, ClientBody, StallTimer, StreamBody};
 use crate::http::headers;
 use crate::http::http2::{BodyWriter, RecvBody};
 use crate::metrics::Cut;
+use crate::uploads::Charge;
 
 /// A stream that h2 has accepted.
 pub(in crate::forward) struct NewStream {
@@ -151,6 +152,10 @@ struct Upload {
 impl StreamBody for Upload {
     fn has_arrived(&mut self) -> bool {
         self.data.has_arrived()
+    }
+
+    fn set_charge(&mut self, charge: &Rc<Charge>) {
+        self.data.set_charge(charge);
     }
 }
 

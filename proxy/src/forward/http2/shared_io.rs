@@ -14,7 +14,10 @@ use super::frames;
 use super::tracker::FrameTracker;
 use crate::forward::metered::Metered;
 use crate::http::http2::{EarlyAck, Receiver};
-use crate::uploads::STREAM_WINDOW;
+use crate::uploads::{is_memory_scarce, stream_window};
+
+/// While memory is scarce, the streams get to pass their data on after this many bytes.
+const MAX_TURN_LEN: usize = 64 * 1024;
 
 /// A shared handle to a client connection, which outlives each h2 instance.
 #[derive(Clone)]
@@ -28,6 +31,8 @@ struct Inner {
     tracker: FrameTracker,
     receiver: Receiver,
     early_ack: EarlyAck,
+    /// The bytes that were read since the last pause for [`MAX_TURN_LEN`].
+    turn_len: usize,
     /// Whether h2 has read all available input.
     is_drained: bool,
     /// Whether anything was read since [`SharedIo::take_activity`].
@@ -51,8 +56,9 @@ impl SharedIo {
         Self(Rc::new(RefCell::new(Inner {
             io,
             tracker,
-            receiver: Receiver::new(STREAM_WINDOW),
+            receiver: Receiver::new(stream_window()),
             early_ack: EarlyAck::new(frames::PREFACE.len()),
+            turn_len: 0,
             is_drained: false,
             had_activity: false,
             replay_input: None,
@@ -145,6 +151,12 @@ impl AsyncRead for SharedIo {
             End::Held(_) => return Poll::Pending,
             End::Released(result) => return Poll::Ready(std::mem::replace(result, Ok(()))),
         }
+        if inner.turn_len >= MAX_TURN_LEN && is_memory_scarce() {
+            inner.turn_len = 0;
+            inner.is_drained = false;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         let space = buffer.remaining();
         let result = ready!(inner.early_ack.poll_read(buffer, |buffer| {
             let before = buffer.filled().len();
@@ -163,6 +175,7 @@ impl AsyncRead for SharedIo {
             }
             read
         }));
+        inner.turn_len = inner.turn_len.saturating_add(space - buffer.remaining());
         let is_end = result.is_err() || (space > 0 && buffer.remaining() == space);
         // The last requests of a flood are not served.
         if is_end && inner.io.activity().abuse().is_none() {

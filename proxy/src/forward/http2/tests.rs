@@ -13,7 +13,6 @@ use super::tracker::INITIAL_WINDOW;
 use super::*;
 use crate::forward::tests::{Proxy, on_worker, read_request, upstream_with};
 use crate::peers::connection::Protocol;
-use crate::uploads::BASE_WINDOW;
 
 /// A proxy-side connection that the test can hibernate.
 struct Served(Rc<RefCell<Http2>>, Rc<RefCell<Option<std::task::Waker>>>);
@@ -124,13 +123,12 @@ fn the_stream_window_is_constant_and_survives_hibernation() {
         let (mut sender, connection) =
             builder.max_send_buffer_size(8 << 20).handshake(io).await.unwrap();
         spawn_local(connection);
-        // At first, the connection's window is the smaller one.
-        for expected in [BASE_WINDOW, STREAM_WINDOW, STREAM_WINDOW] {
+        for _ in 0..3 {
             let request = Request::put("https://page.example.org/").body(()).unwrap();
             let (response, mut upload) = sender.send_request(request, false).unwrap();
             drop(response.await.unwrap());
             upload.reserve_capacity(4 << 20);
-            assert_eq!(upload.capacity(), expected as usize);
+            assert_eq!(upload.capacity(), stream_window() as usize);
             upload.send_data(Bytes::from(vec![0; 4 << 20]), true).unwrap();
             drop(upload);
             while !served.hibernate().await {}
@@ -144,7 +142,6 @@ fn the_receive_window_survives_hibernation() {
         let (served, io) = Served::new().await;
         let (mut sender, connection) = h2::client::handshake(io).await.unwrap();
         spawn_local(connection);
-        // The lengths leave the client with less credit than the initial window, and with more.
         for len in (0..80).map(|round| 1000 + 750 * round) {
             let request = Request::put("https://page.example.org/").body(()).unwrap();
             let (response, mut send_stream) = sender.send_request(request, false).unwrap();

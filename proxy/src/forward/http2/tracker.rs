@@ -99,7 +99,8 @@ impl FrameTracker {
             && !state.is_unresumable
             && state.last_stream % 2 == 1
             && (0..=i64::from(i32::MAX)).contains(&state.send_window)
-            && state.receive_window >= 0;
+            // A new h2 instance would not announce a smaller increase.
+            && state.receive_window >= 2 * i64::from(INITIAL_WINDOW);
         if is_resumable {
             state.table.trim();
             state.streams.clear();

@@ -15,6 +15,7 @@ use super::frames::{self, Reader};
 use super::{Shared, head};
 use crate::http::body::{BodyError, StreamBody};
 use crate::peers::abuse::Abuse;
+use crate::uploads::Charge;
 
 /// A request body and its trailers. Fails if the body does not match `Content-Length`. It must not
 /// be polled after an error.
@@ -63,7 +64,6 @@ impl RecvBody {
 
     /// Prepares the body for being forwarded.
     pub(super) fn begin_upload(&mut self) -> Rc<Upload> {
-        self.frames.stream().begin_upload(self.left, &self.shared.client.forwarder.upload_spools);
         Rc::clone(self.upload.insert(Rc::default()))
     }
 
@@ -139,7 +139,6 @@ impl RecvBody {
         let data = ready!(self.frames.poll_chunk(cx))?;
         if let Some(left) = &mut self.left {
             *left = left.saturating_sub(data.len() as u64);
-            self.frames.stream().set_remaining(*left);
         }
         Poll::Ready(Ok(Some(Frame::data(data))))
     }
@@ -172,6 +171,10 @@ impl Body for RecvBody {
 impl StreamBody for RecvBody {
     fn has_arrived(&mut self) -> bool {
         self.frames.stream().has_arrived()
+    }
+
+    fn set_charge(&mut self, charge: &Rc<Charge>) {
+        self.frames.stream().set_charge(charge);
     }
 }
 

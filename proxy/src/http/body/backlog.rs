@@ -33,8 +33,12 @@ struct Totals {
 }
 
 impl SendBuffer {
+    pub(super) fn len(&self) -> usize {
+        lock(&self.0).bytes
+    }
+
     pub(super) fn is_empty(&self) -> bool {
-        lock(&self.0).bytes == 0
+        self.len() == 0
     }
 
     /// Records whether an HTTP/1 connection waits for its socket. Returns whether that has just

@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use super::replay::{Recording, Replay};
 use super::stall::StallTimer;
 use crate::boxed::spawn_local;
 use crate::http::headers::IdentityHeaders;
+use crate::uploads::Charge;
 
 /// How long the rest of a body that is no longer needed is read and discarded at most.
 pub(crate) const MAX_DISCARD_TIME: Duration = Duration::from_secs(300);
@@ -55,6 +57,9 @@ type BoxBody = Pin<Box<dyn StreamBody>>;
 pub(crate) trait StreamBody: Body<Data = Bytes, Error = BodyError> + Unpin {
     /// Whether all of the body arrived before its connection was closed. It stays readable.
     fn has_arrived(&mut self) -> bool;
+
+    /// Counts the bytes that have arrived, and were not read, in `charge`.
+    fn set_charge(&mut self, charge: &Rc<Charge>);
 }
 
 /// A body that can be read more than once.
@@ -90,6 +95,25 @@ impl ClientBody {
             return self;
         }
         Self(Source::Filtered(Box::new((self, identity.clone()))))
+    }
+
+    /// Counts the unread bytes of an HTTP/2 or HTTP/3 stream in `charge`.
+    pub(crate) fn set_charge(&mut self, charge: &Rc<Charge>) {
+        match &mut self.0 {
+            Source::Stream { body, .. } => body.set_charge(charge),
+            Source::Filtered(filtered) => filtered.0.set_charge(charge),
+            _ => {}
+        }
+    }
+
+    /// Whether the body is read from an HTTP/1 connection.
+    pub(super) fn is_http1(&self) -> bool {
+        match &self.0 {
+            Source::Http1(_) => true,
+            Source::Filtered(filtered) => filtered.0.is_http1(),
+            Source::Replay(replay) => replay.rest.is_http1(),
+            _ => false,
+        }
     }
 
     /// Whether the body can be rewound without a recording.
@@ -236,6 +260,8 @@ mod tests {
         fn has_arrived(&mut self) -> bool {
             self.0.is_closed()
         }
+
+        fn set_charge(&mut self, _: &Rc<Charge>) {}
     }
 
     fn channel() -> (UnboundedSender<Item>, ClientBody) {

@@ -1,6 +1,6 @@
 //! Streams a request body to the upstream, and enforces its time and size limits.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -18,7 +18,9 @@ use super::stall::StallTimer;
 use super::{Backlog, BodyError, ClientBody, ContinueGate, SendBuffer};
 use crate::http::headers;
 use crate::http::respond::ForwardError;
+use crate::pace::MIN_CHUNK;
 use crate::peers::send_queue::SendQueue;
+use crate::uploads::{Charge, stream_window};
 
 /// How long a client waits for `100 Continue`. After that it may send its body, since an upstream
 /// may never send `100 Continue` (RFC 9110, section 10.1.1).
@@ -39,6 +41,9 @@ const MIN_READING_TIME: Duration = Duration::from_secs(1);
 /// and stream windows hold.
 const READING_RATE: u64 = 64 * 1024;
 const MAX_UNREAD_LEN: u64 = 1 << 20;
+
+/// The usual unread bytes of an HTTP/1 upload that waits: the kernel's buffer, and hyper's.
+const HTTP1_UNREAD_LEN: u64 = 256 * 1024;
 
 /// A client's request body on its way to an upstream.
 pub(crate) struct RequestBody(Option<Box<Stream>>);
@@ -81,6 +86,7 @@ pub(crate) struct Progress {
     /// Whether the upstream is ready for more data than the client has sent.
     awaits_client: Cell<bool>,
     failed: Cell<Option<UploadError>>,
+    charge: OnceCell<Rc<Charge>>,
 }
 
 /// Why a client has closed its connection before the response.
@@ -104,6 +110,7 @@ enum UploadError {
     Stalled,
     TooLarge,
     ReadFailed,
+    Refused,
 }
 
 impl RequestBody {
@@ -135,6 +142,7 @@ impl RequestBody {
             departure: Cell::new(None),
             awaits_client: Cell::new(false),
             failed: Cell::new(None),
+            charge: OnceCell::new(),
         });
         (Self::new(&progress, continue_gate), progress)
     }
@@ -189,6 +197,7 @@ impl RequestBody {
         if let Some(stream) = &mut self.0 {
             stream.stall.reset();
             stream.progress.awaits_client.set(false);
+            stream.update_charge();
         }
     }
 }
@@ -211,7 +220,22 @@ impl Progress {
         }
     }
 
+    /// Counts the bytes that the upstream has not accepted in `charge`, and releases that with the
+    /// body.
+    pub(crate) fn set_charge(&self, charge: &Rc<Charge>) {
+        self.charge.get_or_init(|| Rc::clone(charge));
+    }
+
+    /// Drops the client's body, because its charge was refused. The upstream never sees its end.
+    pub(crate) fn refuse(&self) {
+        self.failed.set(Some(UploadError::Refused));
+        self.end();
+    }
+
     fn end(&self) {
+        if let Some(charge) = self.charge.get() {
+            charge.release();
+        }
         self.incoming.take();
         self.ended.notify_one();
     }
@@ -252,7 +276,7 @@ impl Progress {
         let limit = if is_refusal { REFUSED_UPLOAD_TIMEOUT } else { self.stall };
         while timeout(limit, self.ended.notified()).await.is_err() {
             if self.last_progress().is_some_and(|last| last.elapsed() >= limit) {
-                self.incoming.take();
+                self.end();
                 return false;
             }
         }
@@ -331,8 +355,15 @@ impl Progress {
         self.failed.get().map(|error| match error {
             UploadError::Stalled => ForwardError::BodyTimeout,
             UploadError::TooLarge => ForwardError::BodyTooLarge,
+            UploadError::Refused => ForwardError::UploadMemory,
             UploadError::ReadFailed => ForwardError::ClientGone,
         })
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        self.end();
     }
 }
 
@@ -340,6 +371,25 @@ impl Stream {
     /// Whether this stream may still read the client's body.
     fn is_current(&self) -> bool {
         self.attempt == self.progress.attempt.get() && self.progress.incoming.borrow().is_some()
+    }
+
+    /// Call this whenever the upload has to wait, for either side.
+    fn update_charge(&self) {
+        let progress = &self.progress;
+        let Some(charge) = progress.charge.get() else { return };
+        // Short messages need no system call.
+        if progress.max - self.remaining < MIN_CHUNK as u64 {
+            return;
+        }
+        let mut bytes = progress.send_queue.borrow().as_ref().map_or(0, |queue| queue.unsent());
+        if !progress.awaits_client.get() {
+            bytes += progress.unsent.borrow().as_ref().map_or(0, SendBuffer::len);
+            if let Some(body) = progress.incoming.borrow().as_ref().filter(|it| it.is_http1()) {
+                let left = body.size_hint().upper().unwrap_or(u64::MAX);
+                bytes += left.min(HTTP1_UNREAD_LEN).min(stream_window().into()) as usize;
+            }
+        }
+        charge.set_unsent(bytes);
     }
 
     fn poll_gate(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
@@ -359,6 +409,9 @@ impl Drop for Stream {
     fn drop(&mut self) {
         if self.attempt == self.progress.attempt.get() {
             self.progress.is_dropped.set(true);
+            if let Some(charge) = self.progress.charge.get() {
+                charge.set_unsent(0);
+            }
             self.progress.sent.set(self.progress.max - self.remaining);
             if self.progress.recording.borrow().is_none() {
                 self.progress.end();
@@ -380,8 +433,11 @@ impl Body for RequestBody {
         if !stream.is_current() {
             return Poll::Ready(Some(Err(BodyError::Unwanted)));
         }
-        if let Some(backlog) = &stream.backlog {
-            ready!(backlog.poll_space(cx));
+        if let Some(backlog) = &stream.backlog
+            && backlog.poll_space(cx).is_pending()
+        {
+            stream.update_charge();
+            return Poll::Pending;
         }
         let progress = &stream.progress;
         match progress.poll_incoming(cx) {
@@ -411,6 +467,7 @@ impl Body for RequestBody {
             }
             Poll::Pending => {
                 progress.awaits_client.set(true);
+                stream.update_charge();
                 ready!(stream.stall.poll_stalled(cx));
                 progress.failed.set(Some(UploadError::Stalled));
                 Poll::Ready(Some(Err(BodyError::Stalled)))
@@ -447,6 +504,8 @@ mod tests {
         fn has_arrived(&mut self) -> bool {
             true
         }
+
+        fn set_charge(&mut self, _: &Rc<Charge>) {}
     }
 
     fn upload(len: usize) -> (RequestBody, Rc<Progress>) {

@@ -4,27 +4,26 @@
 //! streams are open. A body whose reader has paused returns less credit instead.
 //!
 //! h2 also needs hundreds of bytes for each waiting frame, however short. Reading therefore pauses
-//! after a batch of small frames, until those that are still waiting have been joined.
+//! after a batch of small frames, until those that are still waiting have been joined. The frames
+//! of a waiting upload are joined too, because each keeps a buffer of twice its size alive.
 
 use std::cell::RefCell;
-use std::future::poll_fn;
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use h2::{Reason, RecvStream};
+use h2::RecvStream;
 use http::HeaderMap;
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::time::Instant;
 
-use crate::boxed::spawn_local;
 use crate::http::headers::content_length;
 use crate::http::http2_frames::{DATA, FrameHeader};
 use crate::pace::MIN_CHUNK;
-use crate::spool::SpoolStorage;
-use crate::uploads::{Grant, ReadAhead};
+use crate::uploads::{self, Charge};
 
 /// The part of its window that the stream of a slow reader keeps.
 const MIN_STREAM_WINDOW: u32 = 64 * 1024;
@@ -35,9 +34,6 @@ pub(crate) const DATA_FRAME_BUDGET: usize = usize::MAX;
 /// Frames are joined after this many that are shorter than [`SMALL_FRAME_LEN`].
 const MAX_SMALL_FRAMES: u32 = 128;
 const SMALL_FRAME_LEN: u32 = 1024;
-
-/// The connection's window is updated after this many bytes.
-pub(crate) const UPDATE_LEN: usize = 32 * 1024;
 
 /// The bytes to read without a pause to regain the whole window. Socket buffers hold fewer.
 const MIN_RUN: usize = 320 * 1024;
@@ -50,22 +46,20 @@ pub(crate) struct Receiver(Rc<RefCell<State>>);
 struct State {
     bodies: Vec<Rc<RefCell<Queue>>>,
     small_frames: u32,
-    /// The bytes that were received or read since the last update.
-    changes: usize,
+    /// The bytes that have arrived since the last [`Receiver::update_charges`].
+    arrived: usize,
     stream_window: u32,
-    /// Woken when a reader runs out of data.
-    on_starvation: Option<Waker>,
-    grant: Option<Grant>,
 }
 
 /// The unread part of a body.
 struct Queue {
     /// Joined frames, which precede those in `stream`. They still count against the windows.
-    joined: ReadAhead,
+    joined: VecDeque<Vec<u8>>,
     stream: RecvStream,
     reader: Waker,
-    /// Whether the reader has found no data since it last got some.
-    is_waiting: bool,
+    charge: Option<Rc<Charge>>,
+    /// Whether the reader has asked for data since the last [`Receiver::update_charges`].
+    is_read: bool,
     /// The announced length, and the bytes that were read.
     length: Option<u64>,
     read: u64,
@@ -73,27 +67,13 @@ struct Queue {
     withheld: u32,
 }
 
-/// How the bodies of a connection use its window, in bytes.
-#[derive(Default)]
-pub(crate) struct Usage {
-    pub(crate) in_memory: usize,
-    /// The unreturned credit for bytes that were read, or are in files.
-    pub(crate) elsewhere: usize,
-    /// The bytes that the peer will probably send next, within the streams' windows.
-    pub(crate) expected: usize,
-    /// Whether a reader waits for the peer.
-    pub(crate) is_starving: bool,
-}
-
 impl Receiver {
     pub(crate) fn new(stream_window: u32) -> Self {
         Self(Rc::new(RefCell::new(State {
             bodies: Vec::new(),
             small_frames: 0,
-            changes: 0,
+            arrived: 0,
             stream_window,
-            on_starvation: None,
-            grant: None,
         })))
     }
 
@@ -101,20 +81,16 @@ impl Receiver {
     pub(crate) fn body(&self, stream: RecvStream, headers: &HeaderMap) -> RecvBody {
         let length = content_length(headers).or_else(|| stream.is_end_stream().then_some(0));
         let queue = Rc::new(RefCell::new(Queue {
-            joined: ReadAhead::default(),
+            joined: VecDeque::new(),
             stream,
             reader: Waker::noop().clone(),
-            is_waiting: false,
+            charge: None,
+            is_read: true,
             length,
             read: 0,
             withheld: 0,
         }));
-        let mut state = self.0.borrow_mut();
-        state.bodies.push(Rc::clone(&queue));
-        // The window should grow before the peer has used it up.
-        if length.is_some_and(|length| length > UPDATE_LEN as u64) {
-            state.changes = UPDATE_LEN;
-        }
+        self.0.borrow_mut().bodies.push(Rc::clone(&queue));
         RecvBody { receiver: self.clone(), queue, run: 0, last_read: None, has_paused: false }
     }
 
@@ -122,16 +98,11 @@ impl Receiver {
         !self.0.borrow().bodies.is_empty()
     }
 
-    /// Keeps `grant` until the connection and all of its bodies are dropped.
-    pub(crate) fn hold(&self, grant: Grant) {
-        self.0.borrow_mut().grant = Some(grant);
-    }
-
     /// Records a frame that h2 has read.
     pub(crate) fn record(&self, frame: FrameHeader) {
         let state = &mut *self.0.borrow_mut();
         if frame.kind == DATA {
-            state.changes = state.changes.saturating_add(frame.length as usize);
+            state.arrived = state.arrived.saturating_add(frame.length as usize);
             state.small_frames += u32::from(frame.length < SMALL_FRAME_LEN);
         }
     }
@@ -154,68 +125,39 @@ impl Receiver {
         Poll::Ready(())
     }
 
-    /// Whether the [`Usage`] has changed enough since this last returned true.
-    pub(crate) fn take_changes(&self) -> bool {
-        let changes = &mut self.0.borrow_mut().changes;
-        let is_enough = *changes >= UPDATE_LEN;
-        if is_enough {
-            *changes = 0;
+    /// Counts the data that has arrived for uploads. Call it after h2 was polled.
+    pub(crate) fn update_charges(&self) {
+        let state = &mut *self.0.borrow_mut();
+        if state.arrived < MIN_CHUNK {
+            return;
         }
-        is_enough
-    }
-
-    /// Sets the task to wake when a reader runs out of data. That also counts as a change.
-    pub(crate) fn wake_on_starvation(&self, task: Option<Waker>) {
-        self.0.borrow_mut().on_starvation = task;
-    }
-
-    pub(crate) fn usage(&self) -> Usage {
-        let state = self.0.borrow();
-        let mut usage = Usage::default();
+        state.arrived = 0;
         for body in &state.bodies {
             let mut queue = body.borrow_mut();
-            let used = queue.stream.flow_control().used_capacity();
-            let unread = used.saturating_sub(queue.withheld as usize);
-            let in_memory = unread.saturating_sub(queue.joined.len_on_disk());
-            let received = queue.read + unread as u64;
-            let to_come = match queue.length {
-                Some(length) => length.saturating_sub(received),
-                // This grows faster than TCP's slow start, and stays small for short messages.
-                None => (4 * received).max(MIN_CHUNK as u64),
-            };
-            let credit = (state.stream_window as usize).saturating_sub(used);
-            usage.in_memory += in_memory;
-            usage.elsewhere += used - in_memory;
-            usage.expected += to_come.min(credit as u64) as usize;
-            usage.is_starving |= queue.is_waiting && unread == 0;
-        }
-        usage
-    }
-
-    /// Starts to move the unread data to files. Returns whether any is being written.
-    pub(crate) fn spill(&self, storage: &Rc<SpoolStorage>) -> bool {
-        let mut is_spilling = false;
-        for body in &self.0.borrow().bodies {
-            let mut queue = body.borrow_mut();
-            queue.join();
-            if queue.joined.start_spill(storage) {
-                let body = Rc::clone(body);
-                spawn_local(poll_fn(move |cx| body.borrow_mut().joined.poll_spill(cx)));
+            let is_waiting = !std::mem::take(&mut queue.is_read);
+            if queue.charge.is_some() && (is_waiting || uploads::is_memory_scarce()) {
+                queue.join();
             }
-            is_spilling |= queue.joined.is_spilling();
+            queue.update_charge();
         }
-        is_spilling
     }
 }
 
 impl Queue {
+    fn update_charge(&mut self) {
+        if let Some(charge) = &self.charge {
+            let used = self.stream.flow_control().used_capacity();
+            charge.set_unread(used.saturating_sub(self.withheld as usize));
+        }
+    }
+
     /// Moves the frames that h2 holds to `joined`. Returns whether they were the last ones.
     fn join(&mut self) -> bool {
         // h2 keeps one waker for each stream. It repeats an error or the end for the reader.
         let cx = &mut Context::from_waker(&self.reader);
         loop {
             match self.stream.poll_data(cx) {
-                Poll::Ready(Some(Ok(data))) => self.joined.push(&data),
+                Poll::Ready(Some(Ok(data))) => append(&mut self.joined, &data),
                 Poll::Ready(None) => return true,
                 Poll::Ready(Some(Err(_))) | Poll::Pending => return false,
             }
@@ -224,13 +166,11 @@ impl Queue {
 
     fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
         self.reader.clone_from(cx.waker());
-        // The spool logs why its file can't be read.
-        let data = match ready!(self.joined.poll_pop(cx)).map_err(|_| Reason::INTERNAL_ERROR)? {
-            Some(data) => Poll::Ready(Some(Ok(data))),
+        self.is_read = true;
+        match self.joined.pop_front() {
+            Some(chunk) => Poll::Ready(Some(Ok(chunk.into()))),
             None => self.stream.poll_data(cx),
-        };
-        self.is_waiting = data.is_pending();
-        data
+        }
     }
 }
 
@@ -250,6 +190,13 @@ impl RecvBody {
     pub(crate) fn has_arrived(&self) -> bool {
         self.queue.borrow_mut().join()
     }
+
+    /// Counts the unread bytes in `charge`.
+    pub(crate) fn set_charge(&self, charge: &Rc<Charge>) {
+        let mut queue = self.queue.borrow_mut();
+        queue.charge = Some(Rc::clone(charge));
+        queue.update_charge();
+    }
 }
 
 impl Body for RecvBody {
@@ -266,7 +213,6 @@ impl Body for RecvBody {
             *run = 0;
             *has_paused = true;
         }
-        let mut state = receiver.0.borrow_mut();
         let queue = &mut *queue.borrow_mut();
         match queue.poll_data(cx)? {
             Poll::Ready(Some(data)) => {
@@ -275,7 +221,7 @@ impl Body for RecvBody {
                 queue.withheld = if is_slow {
                     // A peer that got no credit at all would run into its write timeout.
                     let withheld = queue.withheld + data.len() as u32 / 2;
-                    withheld.min(state.stream_window - MIN_STREAM_WINDOW)
+                    withheld.min(receiver.0.borrow().stream_window - MIN_STREAM_WINDOW)
                 } else {
                     0
                 };
@@ -285,19 +231,13 @@ impl Body for RecvBody {
                 queue.read += data.len() as u64;
                 *last_read = Some(now);
                 *run = run.saturating_add(data.len());
-                state.changes = state.changes.saturating_add(data.len().max(released));
+                queue.update_charge();
                 Poll::Ready(Some(Ok(Frame::data(data))))
             }
             Poll::Ready(None) => {
                 queue.stream.poll_trailers(cx).map(Result::transpose).map_ok(Frame::trailers)
             }
-            Poll::Pending => {
-                if let Some(task) = state.on_starvation.take() {
-                    state.changes = UPDATE_LEN;
-                    task.wake();
-                }
-                Poll::Pending
-            }
+            Poll::Pending => Poll::Pending,
         }
     }
 
@@ -317,12 +257,22 @@ impl Drop for RecvBody {
         let mut state = self.receiver.0.borrow_mut();
         state.bodies.retain(|body| !Rc::ptr_eq(body, &self.queue));
         let mut queue = self.queue.borrow_mut();
-        let credit = queue.joined.len() + queue.withheld as usize;
-        let flow_control = queue.stream.flow_control();
-        state.changes = state.changes.saturating_add(flow_control.used_capacity());
+        let credit = queue.joined.iter().map(Vec::len).sum::<usize>() + queue.withheld as usize;
         if credit > 0 {
-            let _ = flow_control.release_capacity(credit);
+            let _ = queue.stream.flow_control().release_capacity(credit);
         }
+    }
+}
+
+/// Copies `data` into chunks of [`MIN_CHUNK`] bytes, which waste no memory.
+fn append(chunks: &mut VecDeque<Vec<u8>>, mut data: &[u8]) {
+    while !data.is_empty() {
+        let mut chunk = chunks.pop_back_if(|it| it.len() < MIN_CHUNK).unwrap_or_default();
+        let (part, rest) = data.split_at(data.len().min(MIN_CHUNK - chunk.len()));
+        chunk.reserve_exact((chunk.len() + part.len()).next_power_of_two() - chunk.len());
+        chunk.extend_from_slice(part);
+        chunks.push_back(chunk);
+        data = rest;
     }
 }
 
@@ -365,7 +315,8 @@ mod tests {
             }
             let mut queue = body.queue.borrow_mut();
             queue.join();
-            assert!(expected.contains(&(queue.joined.len() as u32)), "{}", queue.joined.len());
+            let held: usize = queue.joined.iter().map(Vec::len).sum();
+            assert!(expected.contains(&(held as u32)), "{held}");
         }
     }
 }

@@ -521,7 +521,7 @@ fn every_kind_of_finding_is_reported_everywhere_until_its_repair() {
     operator.engines();
 
     // These need load. The proxy's tests in `budget` and `slow_engines` cause them.
-    let under_load = ["overload", "connection-limit", "engine-slow"];
+    let under_load = ["overload", "connection-limit", "upload-memory", "engine-slow"];
     operator.covered.borrow_mut().extend(under_load.map(String::from));
     // Only another process ends it. The proxy's test in `reload::unusable_files` causes it.
     operator.covered.borrow_mut().insert("upgrade-failed".to_owned());

@@ -12,8 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use hsm_bench_clients::http3;
 use hsm_e2e::front::{configuration, with_time_to_log_in};
-use hsm_e2e::{ProxyProcess, Stack, address, memory, tool};
-use http::{Request, Response};
+use hsm_e2e::{ProxyProcess, Stack, address, tool};
+use http::{Request, Response, StatusCode};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
@@ -23,8 +23,6 @@ use tokio_rustls::TlsConnector;
 
 use crate::load_generators::raise_open_files;
 use crate::testbed::matrix;
-
-const MEMORY_LIMIT_MIB: u64 = 256;
 
 /// Uploads consist of this chunk. Its length is no multiple of any buffer's.
 static CHUNK: [u8; 16_001] = {
@@ -60,6 +58,8 @@ enum Upstream {
 
 #[derive(Clone, Copy, Debug)]
 struct Load {
+    memory_mib: u64,
+    is_buffered: bool,
     protocol: Protocol,
     upstream: Upstream,
     connections: usize,
@@ -68,34 +68,48 @@ struct Load {
     chunks: usize,
     /// How many uploads the upstream reads at a time.
     readers: usize,
-    page_from: PageFrom,
 }
 
-#[derive(Clone, Copy, Debug)]
-enum PageFrom {
-    SameConnection,
-    NewConnection,
+const LOAD: Load = Load {
+    memory_mib: 64,
+    is_buffered: false,
+    protocol: Protocol::Http2,
+    upstream: Upstream::Http1,
+    connections: 4,
+    streams: 100,
+    chunks: 32,
+    readers: 1000,
+};
+
+#[derive(Debug)]
+struct Outcome {
+    /// The others got 503.
+    arrived: usize,
+    has_finding: bool,
+    /// The peak of the proxy's heap and stacks, and of its sockets' buffers.
+    peak_mib: u64,
 }
 
-/// Without the budget, the windows would hold 80 MiB. Without files, the upload that the upstream
-/// reads would starve.
 #[test]
 #[ignore = "needs privileged"]
-fn uploads_beyond_the_budget_complete_one_at_a_time_and_block_no_page() {
+fn waiting_uploads_complete_one_at_a_time_and_block_no_page() {
     let stack = Stack::start();
     for protocol in [Protocol::Http2, Protocol::Http3] {
-        let load = Load {
-            protocol,
-            upstream: Upstream::Http1,
-            connections: 2,
-            streams: 40,
-            chunks: 95,
-            readers: 1,
-            page_from: PageFrom::SameConnection,
-        };
-        let (before, peak) = run(&stack, load);
-        assert!(peak - before < 48, "{load:?}: from {before} to {peak} MiB");
+        let load = Load { protocol, connections: 1, streams: 40, readers: 1, ..LOAD };
+        assert_eq!(run(&stack, load).arrived, 40);
     }
+}
+
+#[test]
+#[ignore = "slow; needs privileged"]
+fn uploads_beyond_the_cap_get_503_unless_they_are_buffered() {
+    raise_open_files();
+    let stack = Stack::start();
+    for protocol in [Protocol::Http2, Protocol::Http3] {
+        let outcome = run(&stack, Load { protocol, ..LOAD });
+        assert!((200..400).contains(&outcome.arrived) && outcome.has_finding, "{outcome:?}");
+    }
+    assert_eq!(run(&stack, Load { is_buffered: true, ..LOAD }).arrived, 400);
 }
 
 #[test]
@@ -103,37 +117,32 @@ fn uploads_beyond_the_budget_complete_one_at_a_time_and_block_no_page() {
 fn a_thousand_waiting_uploads_stay_within_the_memory_limit() {
     raise_open_files();
     let stack = Stack::start();
-    let mut peaks = Vec::new();
-    for protocol in [Protocol::Http2, Protocol::Http3] {
-        for (upstream, connections, streams) in [
-            (Upstream::Http1, 10, 100),
-            (Upstream::Http2, 10, 100),
-            (Upstream::Http1, 100, 10),
-            (Upstream::Http1, 1000, 1),
-        ] {
-            let load = Load {
-                protocol,
-                upstream,
-                connections,
-                streams,
-                chunks: 188,
-                readers: 1000,
-                page_from: PageFrom::NewConnection,
-            };
-            // Connections and the copies for retries need memory too, as the manual states.
-            let limit = match (upstream, connections) {
-                (_, 1000) => MEMORY_LIMIT_MIB,
-                (Upstream::Http2, _) => MEMORY_LIMIT_MIB * 2 / 3,
-                (Upstream::Http1, _) => MEMORY_LIMIT_MIB / 2,
-            };
-            peaks.push((run(&stack, load).1, limit));
+    let mut failures = Vec::new();
+    for memory_mib in [64, 256] {
+        for protocol in [Protocol::Http2, Protocol::Http3] {
+            for (upstream, connections, is_buffered) in [
+                (Upstream::Http1, 10, false),
+                (Upstream::Http2, 10, false),
+                (Upstream::Http1, 100, false),
+                (Upstream::Http1, 10, true),
+            ] {
+                let streams = 1000 / connections;
+                let load = Load { memory_mib, is_buffered, protocol, upstream, chunks: 64, ..LOAD };
+                let load = Load { connections, streams, ..load };
+                let outcome = run(&stack, load);
+                let expected = if is_buffered { 1000 } else { 200 };
+                if outcome.peak_mib >= memory_mib || outcome.arrived < expected {
+                    failures.push((load, outcome));
+                }
+            }
         }
     }
-    assert!(peaks.iter().all(|(peak, limit)| peak < limit), "{peaks:?}");
+    assert!(failures.is_empty(), "{failures:#?}");
 }
 
-/// Returns the proxy's resident memory before the load and at its peak, in MiB.
-fn run(stack: &Stack, load: Load) -> (u64, u64) {
+/// Starts the uploads while the upstream reads none. When they are blocked, it requests a page on
+/// one of their connections, and then lets the upstream read.
+fn run(stack: &Stack, load: Load) -> Outcome {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let readers = Arc::new(Semaphore::new(0));
     let listener = runtime.block_on(async {
@@ -142,24 +151,20 @@ fn run(stack: &Stack, load: Load) -> (u64, u64) {
         socket.listen(4096)
     });
     let listener = listener.unwrap();
+    let upstream = listener.local_addr().unwrap();
     let directory = tempfile::tempdir_in("/var/tmp").unwrap();
-    let scheme = match load.upstream {
-        Upstream::Http1 => "http",
-        Upstream::Http2 => "h2c",
-    };
-    let to = format!("{scheme}://{}", listener.local_addr().unwrap());
-    let mut proxy = start_proxy(stack, directory.path(), &to);
+    let [admin] = address::free();
+    let mut proxy = start_proxy(stack, directory.path(), upstream, admin, load);
     let pid = proxy.program().pid().as_raw_pid();
     runtime.spawn(serve(listener, load.upstream, Arc::clone(&readers)));
     proxy.get(stack, &tool::require("curl"));
-    let before = memory::resident_kib(pid) >> 10;
 
     let ca = stack.ca();
-    let connect = || Connection::open(load.protocol, proxy.address, &ca);
-    runtime.block_on(async {
+    let address = proxy.address;
+    let clients = runtime.spawn(async move {
         let mut connections = Vec::new();
         for _ in 0..load.connections {
-            connections.push(connect().await.unwrap());
+            connections.push(Connection::open(load.protocol, address, &ca).await.unwrap());
         }
         let sent = Arc::new(AtomicUsize::new(0));
         let mut uploads = JoinSet::new();
@@ -171,37 +176,93 @@ fn run(stack: &Stack, load: Load) -> (u64, u64) {
             last = sent.load(Relaxed);
             sleep(QUIET_TIME).await;
         }
-        let visitor = match load.page_from {
-            PageFrom::SameConnection => connections[0].clone(),
-            PageFrom::NewConnection => connect().await.unwrap(),
-        };
-        let page = timeout(PAGE_TIMEOUT, visitor.request(0, sent)).await;
-        assert_eq!(page.expect("the page waits for the uploads").unwrap(), 200);
+        let page = timeout(PAGE_TIMEOUT, connections[0].clone().request(0, sent)).await;
+        assert_eq!(page.expect("the page waits for the uploads").unwrap().status(), 200);
+        let has_finding = readiness(admin).await.unwrap().contains("upload-memory");
 
         readers.add_permits(load.readers);
-        while let Some(status) = uploads.join_next().await {
-            assert_eq!(status.unwrap().unwrap(), 200, "{load:?}");
+        let mut arrived = 0;
+        while let Some(response) = uploads.join_next().await {
+            let response = response.unwrap().unwrap();
+            if response.status() == StatusCode::SERVICE_UNAVAILABLE {
+                assert!(response.headers().contains_key("retry-after"), "{response:?}");
+            } else {
+                assert_eq!(response.status(), 200, "{load:?}");
+                arrived += 1;
+            }
         }
+        (arrived, has_finding)
     });
-    let peak = memory::peak_resident_kib(pid) >> 10;
-    println!("{load:?}: from {before} to {peak} MiB");
-    (before, peak)
+    let mut peak_kib = 0;
+    while !clients.is_finished() {
+        peak_kib = peak_kib.max(anonymous_kib(pid) + socket_kib(address, upstream));
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    let (arrived, has_finding) = runtime.block_on(clients).unwrap();
+    let outcome = Outcome { arrived, has_finding, peak_mib: peak_kib >> 10 };
+    println!("{load:?}: {outcome:?}");
+    outcome
 }
 
-/// Starts a proxy with four workers. It reads a memory limit, which the kernel does not enforce.
-fn start_proxy(stack: &Stack, directory: &Path, to: &str) -> ProxyProcess {
+async fn readiness(admin: SocketAddr) -> Result<String> {
+    let mut stream = TcpStream::connect(admin).await?;
+    let request = format!("GET /readyz HTTP/1.1\r\nHost: {admin}\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).await?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    Ok(response)
+}
+
+/// Returns the resident memory of a process that the kernel can't reclaim.
+fn anonymous_kib(pid: i32) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+    line.trim().trim_end_matches(" kB").parse().unwrap()
+}
+
+/// Returns the bytes in the queues of the proxy's TCP sockets.
+fn socket_kib(proxy: SocketAddr, upstream: SocketAddr) -> u64 {
+    let port = |address: SocketAddr| format!("0100007F:{:04X}", address.port());
+    let mut bytes = 0;
+    for line in std::fs::read_to_string("/proc/net/tcp").unwrap().lines() {
+        let fields: Vec<_> = line.split_whitespace().collect();
+        if fields[1] == port(proxy) || fields[2] == port(upstream) {
+            let queues = fields[4].split(':').map(|hex| u64::from_str_radix(hex, 16).unwrap());
+            bytes += queues.sum::<u64>();
+        }
+    }
+    bytes >> 10
+}
+
+/// Starts a proxy with two workers. It reads a memory limit, which the kernel does not enforce.
+/// Unless it buffers, it can't create temporary files.
+fn start_proxy(
+    stack: &Stack,
+    directory: &Path,
+    upstream: SocketAddr,
+    admin: SocketAddr,
+    load: Load,
+) -> ProxyProcess {
     tool::require_privileged();
     let script = format!(
         "cd /sys/fs && mount -t tmpfs none cgroup && mkdir cgroup/memory && \
-         echo {} | tee cgroup/memory.max >cgroup/memory/memory.limit_in_bytes && exec \"$@\"",
-        MEMORY_LIMIT_MIB << 20
+         echo {} | tee cgroup/memory.high >cgroup/memory/memory.limit_in_bytes && exec \"$@\"",
+        load.memory_mib << 20
     );
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-c", &script, "sh"]).arg(matrix::programs().join("hsm-proxy"));
     let [address] = address::free();
-    let text = configuration(stack, &directory.join("localhost.pem"), address, to);
-    let settings =
-        format!("workers = 4\nhttp3 = true\n[limits]\nbuffer-dir = {directory:?}\n[hsm]");
+    let to = match load.upstream {
+        Upstream::Http1 => format!("http://{upstream}"),
+        Upstream::Http2 => format!("h2c://{upstream}"),
+    };
+    let mut text = configuration(stack, &directory.join("localhost.pem"), address, &to);
+    text += &format!("buffer-requests = {}\n", load.is_buffered);
+    let buffer_dir = if load.is_buffered { directory } else { Path::new("/dev/null/none") };
+    let settings = format!(
+        "workers = 2\nhttp3 = true\nadmin-listen = '{admin}'\n\
+         [limits]\nbuffer-dir = {buffer_dir:?}\n[hsm]"
+    );
     let text = with_time_to_log_in(&text.replace("[hsm]", &settings));
     ProxyProcess::run(command, address, stack, directory, &text)
 }
@@ -295,9 +356,9 @@ impl Connection {
         Ok(Self::Http2(sender))
     }
 
-    /// Sends a POST with this many chunks, or a GET, and returns its status. Counts the chunks that
-    /// flow control has admitted in `sent`.
-    async fn request(self, chunks: usize, sent: Arc<AtomicUsize>) -> Result<u16> {
+    /// Sends a POST with this many chunks, or a GET, and returns its response's head. Counts the
+    /// chunks that flow control has admitted in `sent`.
+    async fn request(self, chunks: usize, sent: Arc<AtomicUsize>) -> Result<Response<()>> {
         let head = match chunks {
             0 => Request::get("https://localhost/"),
             _ => Request::post("https://localhost/").header("content-length", chunks * CHUNK.len()),
@@ -318,7 +379,7 @@ impl Connection {
                     }
                     sent.fetch_add(1, Relaxed);
                 }
-                Ok(response.await?.status().as_u16())
+                Ok(response.await?.map(drop))
             }
             Self::Http3(connection) => {
                 let mut stream = connection.begin(head).await?;
@@ -327,7 +388,7 @@ impl Connection {
                     sent.fetch_add(1, Relaxed);
                 }
                 stream.finish().await?;
-                Ok(stream.recv_response().await?.status().as_u16())
+                Ok(stream.recv_response().await?)
             }
         }
     }

@@ -36,6 +36,8 @@ impl crate::http::body::StreamBody for Chunks {
     fn has_arrived(&mut self) -> bool {
         self.1 == 0
     }
+
+    fn set_charge(&mut self, _: &Rc<crate::uploads::Charge>) {}
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]

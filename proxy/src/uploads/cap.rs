@@ -1,0 +1,220 @@
+//! The cap on the bytes that waiting uploads hold, in all workers together.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+use std::time::Instant;
+
+use super::{BASE_MEMORY, memory_limit, send_limit_for, window_for};
+use crate::pace::{MIN_CHUNK, SMALL_CHUNK};
+
+/// The number of uploads with full buffers for which the cap has room.
+const MIN_UPLOADS: usize = 200;
+
+/// The kernel fills a socket's last segment even beyond its limit on unsent bytes. This is about
+/// half of the largest.
+const SEGMENT_LEN: usize = 32 * 1024;
+
+static PROCESS_CAP: LazyLock<Cap> = LazyLock::new(|| Cap::new(limit_for(memory_limit())));
+
+/// The bytes that one upload holds. If the cap is exceeded, the newest waiting upload of the site
+/// that holds most is [refused](Self::poll_refused).
+pub(crate) struct Charge {
+    cap: &'static Cap,
+    upload: Arc<Upload>,
+    state: Cell<State>,
+    unread: Cell<usize>,
+    unsent: Cell<usize>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    /// It has never held a whole chunk. Most requests stay so, and touch nothing that is shared.
+    Unlisted,
+    Listed,
+    Released,
+}
+
+/// The part of a [`Charge`] that other workers see.
+struct Upload {
+    site: Box<str>,
+    start: Instant,
+    held: AtomicUsize,
+    is_refused: AtomicBool,
+    task: Mutex<Waker>,
+}
+
+struct Cap {
+    limit: usize,
+    /// It includes refused uploads until their workers have dropped them.
+    held: AtomicUsize,
+    /// The uploads that are not refused, by their start and their address.
+    uploads: Mutex<BTreeMap<(Instant, usize), Arc<Upload>>>,
+}
+
+impl Charge {
+    pub(crate) fn new(site: &str) -> Self {
+        Self::with_cap(&PROCESS_CAP, site)
+    }
+
+    fn with_cap(cap: &'static Cap, site: &str) -> Self {
+        let upload = Arc::new(Upload {
+            site: site.into(),
+            start: Instant::now(),
+            held: AtomicUsize::new(0),
+            is_refused: AtomicBool::new(false),
+            task: Mutex::new(Waker::noop().clone()),
+        });
+        let state = Cell::new(State::Unlisted);
+        Self { cap, upload, state, unread: Cell::new(0), unsent: Cell::new(0) }
+    }
+
+    pub(crate) fn site(&self) -> &str {
+        &self.upload.site
+    }
+
+    /// Sets the bytes that have arrived, and were not taken from the client's connection.
+    pub(crate) fn set_unread(&self, bytes: usize) {
+        self.unread.set(bytes);
+        self.update();
+    }
+
+    /// Sets the bytes that were taken from it, and that the upstream has not accepted.
+    pub(crate) fn set_unsent(&self, bytes: usize) {
+        self.unsent.set(bytes);
+        self.update();
+    }
+
+    /// Stops counting the upload, because it will not wait for an upstream any more.
+    pub(crate) fn release(&self) {
+        if self.state.replace(State::Released) == State::Listed {
+            lock(&self.cap.uploads).remove(&self.key());
+            self.cap.held.fetch_sub(self.upload.held.swap(0, Relaxed), Relaxed);
+        }
+        self.upload.wake();
+    }
+
+    /// Ready with `true` when the upload must be aborted, and with `false` once it is released.
+    pub(crate) fn poll_refused(&self, cx: &Context<'_>) -> Poll<bool> {
+        if self.state.get() == State::Released {
+            return Poll::Ready(false);
+        }
+        let mut task = lock(&self.upload.task);
+        if self.upload.is_refused.load(Relaxed) {
+            return Poll::Ready(true);
+        }
+        task.clone_from(cx.waker());
+        Poll::Pending
+    }
+
+    fn update(&self) {
+        let held = (self.unread.get() + self.unsent.get()) / MIN_CHUNK * MIN_CHUNK;
+        let before = self.upload.held.load(Relaxed);
+        if held == before || self.state.get() == State::Released {
+            return;
+        }
+        self.upload.held.store(held, Relaxed);
+        if self.state.replace(State::Listed) == State::Unlisted {
+            lock(&self.cap.uploads).insert(self.key(), Arc::clone(&self.upload));
+        }
+        if held < before {
+            self.cap.held.fetch_sub(before - held, Relaxed);
+        } else if self.cap.held.fetch_add(held - before, Relaxed) + held - before > self.cap.limit {
+            self.cap.enforce();
+        }
+    }
+
+    fn key(&self) -> (Instant, usize) {
+        (self.upload.start, Arc::as_ptr(&self.upload).addr())
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.release();
+    }
+}
+
+impl Upload {
+    fn wake(&self) {
+        std::mem::replace(&mut *lock(&self.task), Waker::noop().clone()).wake();
+    }
+}
+
+impl Cap {
+    fn new(limit: usize) -> Self {
+        Self { limit, held: AtomicUsize::new(0), uploads: Mutex::default() }
+    }
+
+    /// Refuses uploads until the others fit.
+    #[cold]
+    fn enforce(&self) {
+        let mut uploads = lock(&self.uploads);
+        while uploads.values().map(|it| it.held.load(Relaxed)).sum::<usize>() > self.limit {
+            // The bytes of each site, and the key of its newest waiting upload.
+            let mut sites = HashMap::new();
+            for (key, upload) in &*uploads {
+                let held = upload.held.load(Relaxed);
+                if held > 0 {
+                    let site = sites.entry(&*upload.site).or_insert((0, *key));
+                    *site = (site.0 + held, *key);
+                }
+            }
+            let Some((_, newest)) = sites.into_values().max() else { return };
+            if let Some(upload) = uploads.remove(&newest) {
+                upload.is_refused.store(true, Relaxed);
+                upload.wake();
+            }
+        }
+    }
+}
+
+/// Whether uploads hold so much that saving memory is worth some CPU time.
+pub(crate) fn is_memory_scarce() -> bool {
+    PROCESS_CAP.held.load(Relaxed) > PROCESS_CAP.limit / 8
+}
+
+/// The rest of the memory is for the connections, and for what h2 and quinn allocate beyond their
+/// data.
+fn limit_for(memory: usize) -> usize {
+    let per_upload = window_for(memory) + SMALL_CHUNK + send_limit_for(memory) + SEGMENT_LEN;
+    (memory.saturating_sub(BASE_MEMORY) / 2).max(MIN_UPLOADS * per_upload)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_waiting_upload_of_the_site_that_holds_most_is_refused() {
+        let cap = Box::leak(Box::new(Cap::new(10 * MIN_CHUNK)));
+        let charges = ["a", "a", "a", "a", "b"].map(|site| {
+            // Uploads that start at the same instant have no order.
+            std::thread::sleep(std::time::Duration::from_millis(1));
+            Charge::with_cap(cap, site)
+        });
+        let refused = || {
+            let cx = Context::from_waker(Waker::noop());
+            charges.each_ref().map(|charge| charge.poll_refused(&cx) == Poll::Ready(true))
+        };
+        for (index, chunks) in [(3, 1), (3, 0), (2, 2), (1, 2), (0, 3), (4, 3)] {
+            charges[index].set_unread(chunks * MIN_CHUNK);
+        }
+        assert_eq!(refused(), [false; 5]);
+        charges[4].set_unsent(MIN_CHUNK);
+        assert_eq!(refused(), [false, false, true, false, false]);
+        charges[4].set_unsent(2 * MIN_CHUNK);
+        assert_eq!(refused(), [false, false, true, false, false], "its bytes are about to go");
+        charges[4].set_unsent(3 * MIN_CHUNK);
+        assert_eq!(refused(), [false, false, true, false, true]);
+        drop(charges);
+        assert_eq!((cap.held.load(Relaxed), lock(&cap.uploads).len()), (0, 0));
+    }
+}
