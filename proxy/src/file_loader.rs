@@ -8,10 +8,12 @@
 use std::any::{Any, TypeId};
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use sha2::{Digest, Sha256};
 
 use crate::config::{Config, Document};
 use crate::file_io;
@@ -20,6 +22,9 @@ const LAST_GOOD_NOTE: &str = "its last good version is used until the proxy rest
 
 /// The owners that are kept as they were, each with the files that it has had to do without.
 pub(crate) type KeptOwners = HashMap<Box<str>, Vec<PathBuf>>;
+
+/// The SHA-256 hash of each file that an owner uses.
+pub(crate) type Contents = Vec<(PathBuf, [u8; 32])>;
 
 /// Loads the files of one configuration, each only once.
 #[derive(Default)]
@@ -41,7 +46,11 @@ pub(crate) struct LoadedFiles {
     read_errors: HashMap<PathBuf, io::Error>,
     /// The files that each owner has to do without.
     unusable: HashMap<Box<str>, Vec<Unusable>>,
+    /// The files on which each owner's requests depend.
+    contents: HashMap<Box<str>, Contents>,
     kept: KeptOwners,
+    /// The `deny-file`s that are unusable while they are blank.
+    expected_lists: HashSet<PathBuf>,
 }
 
 /// A file or directory that its owner has to do without.
@@ -57,7 +66,8 @@ pub(crate) struct Unusable {
 pub(crate) enum Flaw {
     /// It can't be loaded, so the requests that depend on it are refused.
     Unloadable,
-    /// It is used as it is, but no request succeeds: a list without entries, or a missing root.
+    /// It is used as it is, but no request succeeds: a list without entries, or a root without
+    /// files.
     ServesNobody,
     /// It can't be loaded, but every request is served without it.
     Dispensable,
@@ -78,6 +88,7 @@ pub(crate) enum Role {
 #[derive(Clone)]
 struct Version {
     content: Arc<dyn Any + Send + Sync>,
+    digest: Option<[u8; 32]>,
     /// Why the file on disk is not used, if it is another version.
     rejected: Option<Arc<str>>,
 }
@@ -88,7 +99,9 @@ pub(crate) struct FileProblem {
     pub(crate) effect: Effect,
     /// The path and the cause.
     pub(crate) reason: Arc<str>,
-    /// Whether it fails `hsm-proxy check`.
+    /// The result for clients, if `reason` does not state it.
+    pub(crate) consequence: Option<&'static str>,
+    /// Whether it fails `hsm-proxy check --for-reload`.
     pub(crate) is_error: bool,
 }
 
@@ -97,7 +110,7 @@ pub(crate) struct FileProblem {
 pub(crate) enum Effect {
     /// The last good version, or a default, is used instead.
     Substituted,
-    /// Only the requests for files that may not exist yet fail.
+    /// A root is missing. That is an error for a site, but a route's may be created later.
     NothingToServe,
     /// The clients or requests that need the file are refused.
     SomeRefused,
@@ -110,6 +123,16 @@ impl<'a> FileLoader<'a> {
         Self { previous, ..Self::default() }
     }
 
+    /// Makes these `deny-file`s unusable while they are blank.
+    pub(crate) fn expecting(mut self, lists: HashSet<PathBuf>) -> Self {
+        self.loaded.get_mut().expected_lists = lists;
+        self
+    }
+
+    pub(crate) fn expects_list(&self, path: &Path) -> bool {
+        self.loaded.borrow().expected_lists.contains(path)
+    }
+
     /// Lets the `kept` owners use last good versions. What `first_pass` has read is not read again,
     /// so that a file can't become unusable after the decision.
     pub(crate) fn keeping(self, kept: KeptOwners, first_pass: &LoadedFiles) -> Self {
@@ -118,7 +141,9 @@ impl<'a> FileLoader<'a> {
             versions: first_pass.versions.clone(),
             read_errors: errors.map(|(path, error)| (path.clone(), copy(error))).collect(),
             unusable: HashMap::new(),
+            contents: HashMap::new(),
             kept,
+            expected_lists: first_pass.expected_lists.clone(),
         };
         Self { loaded: RefCell::new(loaded), ..self }
     }
@@ -158,10 +183,10 @@ impl<'a> FileLoader<'a> {
             let read = |path: &Path| keycore_files::read(path, keycore_files::MAX_CERTIFICATE_FILE);
             return self.load(path, read, parse);
         };
-        if let Some((content, _)) = self.loaded.borrow().get(path) {
+        if let Some(content) = self.loaded.borrow().content(path) {
             return Ok(content);
         }
-        parse(Ok(pem.into())).inspect(|content| self.keep(path, content.clone(), None))
+        parse(Ok(pem.into())).inspect(|content| self.keep(path, content.clone(), None, None))
     }
 
     /// Reads and parses a file on which requests depend.
@@ -170,16 +195,16 @@ impl<'a> FileLoader<'a> {
     ///
     /// That of `parse`, unless a last good version stands in. The caller must [report](Self::fail)
     /// it.
-    pub(crate) fn load<R: Send + 'static, T: Clone + Send + Sync + 'static, E: Display>(
+    pub(crate) fn load<T: Clone + Send + Sync + 'static, E: Display>(
         &self,
         path: &Path,
-        read: impl FnOnce(&Path) -> io::Result<R> + Send + 'static,
-        parse: impl FnOnce(io::Result<R>) -> Result<T, E>,
+        read: impl FnOnce(&Path) -> io::Result<Vec<u8>> + Send + 'static,
+        parse: impl FnOnce(io::Result<Vec<u8>>) -> Result<T, E>,
     ) -> Result<T, E> {
-        self.load_as(Role::Required, path, read, parse)
+        self.load_hashed(Role::Required, path, read, |it| Some(Sha256::digest(it).into()), parse)
     }
 
-    /// Like [`Self::load`], for a file with any role.
+    /// Like [`Self::load`], for a file with another role.
     pub(crate) fn load_as<R: Send + 'static, T: Clone + Send + Sync + 'static, E: Display>(
         &self,
         role: Role,
@@ -187,14 +212,33 @@ impl<'a> FileLoader<'a> {
         read: impl FnOnce(&Path) -> io::Result<R> + Send + 'static,
         parse: impl FnOnce(io::Result<R>) -> Result<T, E>,
     ) -> Result<T, E> {
+        self.load_hashed(role, path, read, |_| None, parse)
+    }
+
+    /// Loads a file, and adds it to the owner's [`Contents`] if `hash` returns a value.
+    fn load_hashed<R: Send + 'static, T: Clone + Send + Sync + 'static, E: Display>(
+        &self,
+        role: Role,
+        path: &Path,
+        read: impl FnOnce(&Path) -> io::Result<R> + Send + 'static,
+        hash: impl FnOnce(&R) -> Option<[u8; 32]>,
+        parse: impl FnOnce(io::Result<R>) -> Result<T, E>,
+    ) -> Result<T, E> {
         let may_reuse = role == Role::Independent || self.may_reuse(path);
         let known = self.loaded.borrow().get::<T>(path);
-        let (content, rejected) = match known {
-            Some((content, rejected)) if rejected.is_none() || may_reuse => (content, rejected),
-            _ => match (parse(self.read(path, read)), self.previous(path)) {
-                (Ok(content), _) => (content, None),
-                (Err(error), Some(content)) if may_reuse => {
-                    (content, Some(error.to_string().into()))
+        let load = || {
+            let bytes = self.read(path, read);
+            let digest = bytes.as_ref().ok().and_then(hash);
+            parse(bytes).map(|content| (content, digest))
+        };
+        let (content, digest, rejected) = match known {
+            Some((content, version)) if version.rejected.is_none() || may_reuse => {
+                (content, version.digest, version.rejected)
+            }
+            _ => match (load(), self.previous.and_then(|it| it.get::<T>(path))) {
+                (Ok((content, digest)), _) => (content, digest, None),
+                (Err(error), Some((content, version))) if may_reuse => {
+                    (content, version.digest, Some(error.to_string().into()))
                 }
                 (Err(error), _) => {
                     match role {
@@ -214,12 +258,27 @@ impl<'a> FileLoader<'a> {
             Some(reason) => self.warn(Effect::Substituted, &format!("{reason}; {LAST_GOOD_NOTE}")),
             None => {}
         }
-        self.keep(path, content.clone(), rejected);
+        if let Some(digest) = digest
+            && let Some(owner) = self.owner.borrow().clone()
+        {
+            let mut loaded = self.loaded.borrow_mut();
+            let all = loaded.contents.entry(owner).or_default();
+            if !all.iter().any(|it| it.0 == path) {
+                all.push((path.to_owned(), digest));
+            }
+        }
+        self.keep(path, content.clone(), digest, rejected);
         Ok(content)
     }
 
-    fn keep<T: Send + Sync + 'static>(&self, path: &Path, content: T, rejected: Option<Arc<str>>) {
-        let version = Version { content: Arc::new(content), rejected };
+    fn keep<T: Send + Sync + 'static>(
+        &self,
+        path: &Path,
+        content: T,
+        digest: Option<[u8; 32]>,
+        rejected: Option<Arc<str>>,
+    ) {
+        let version = Version { content: Arc::new(content), digest, rejected };
         self.loaded.borrow_mut().versions.insert((path.to_owned(), TypeId::of::<T>()), version);
     }
 
@@ -241,17 +300,17 @@ impl<'a> FileLoader<'a> {
 
     /// Returns the version of a file that the previous configuration uses.
     pub(crate) fn previous<T: Clone + 'static>(&self, path: &Path) -> Option<T> {
-        Some(self.previous?.get(path)?.0)
+        self.previous?.content(path)
     }
 
     /// Reports a file that can't be used.
     pub(crate) fn fail(&self, effect: Effect, reason: &dyn Display) {
-        self.report(FileProblem { effect, reason: reason.to_string().into(), is_error: true });
+        self.report(FileProblem::error(effect, reason));
     }
 
     /// Like [`Self::fail`], for a problem that may be intended.
     pub(crate) fn warn(&self, effect: Effect, reason: &dyn Display) {
-        self.report(FileProblem { effect, reason: reason.to_string().into(), is_error: false });
+        self.report(FileProblem { is_error: false, ..FileProblem::error(effect, reason) });
     }
 
     /// Reports a list with which no request succeeds, although that may be intended.
@@ -270,7 +329,7 @@ impl<'a> FileLoader<'a> {
         }
     }
 
-    fn report(&self, problem: FileProblem) {
+    pub(crate) fn report(&self, problem: FileProblem) {
         if self.reported.borrow_mut().insert(problem.clone()) {
             self.problems.borrow_mut().push(problem);
         }
@@ -288,9 +347,18 @@ impl<'a> FileLoader<'a> {
 }
 
 impl LoadedFiles {
-    fn get<T: Clone + 'static>(&self, path: &Path) -> Option<(T, Option<Arc<str>>)> {
+    fn get<T: Clone + 'static>(&self, path: &Path) -> Option<(T, Version)> {
         let version = self.versions.get(&(path.to_owned(), TypeId::of::<T>()))?;
-        Some((version.content.downcast_ref::<T>()?.clone(), version.rejected.clone()))
+        Some((version.content.downcast_ref::<T>()?.clone(), version.clone()))
+    }
+
+    /// Returns the version of a file that is in use.
+    pub(crate) fn content<T: Clone + 'static>(&self, path: &Path) -> Option<T> {
+        Some(self.get(path)?.0)
+    }
+
+    pub(crate) fn contents(&self, owner: &str) -> Contents {
+        self.contents.get(owner).cloned().unwrap_or_default()
     }
 
     /// Returns the files that a site or upstream has to do without.
@@ -310,6 +378,23 @@ impl LoadedFiles {
         transient.any(|(path, _)| file_io::call(path, file_io::probe).is_ok())
     }
 }
+
+impl FileProblem {
+    pub(crate) fn error(effect: Effect, reason: &dyn Display) -> Self {
+        Self { effect, reason: reason.to_string().into(), consequence: None, is_error: true }
+    }
+}
+
+impl Display for FileProblem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.consequence {
+            Some(consequence) => write!(f, "{}; {consequence}", self.reason),
+            None => f.write_str(&self.reason),
+        }
+    }
+}
+
+impl std::error::Error for FileProblem {}
 
 fn copy(error: &io::Error) -> io::Error {
     match error.raw_os_error() {

@@ -139,24 +139,33 @@ impl FileServer {
         exposed: &ExposedFiles,
     ) -> Self {
         let fallback = settings.fallback.as_ref();
-        let may_hang = files.read(root, is_remote).unwrap_or_else(|error| {
+        let has_upstream = fallback.and_then(Fallback::upstream).is_some();
+        let needs_files = matches!(owner, RootOwner::Site) && !has_upstream;
+        let inspect = move |root: &Path| {
+            // Serving files needs no permission to list them.
+            Ok((is_remote(root)?, needs_files && empty::is_empty(root).unwrap_or(false)))
+        };
+        let (may_hang, is_empty) = files.read(root, inspect).unwrap_or_else(|error| {
             // With a fallback upstream, a root that does not exist is an empty one.
-            if error.kind() != io::ErrorKind::NotFound
-                || fallback.and_then(Fallback::upstream).is_none()
-            {
+            if error.kind() != io::ErrorKind::NotFound || !has_upstream {
                 let reason = root_warning(root, &error);
                 files.record(root, &reason, Flaw::ServesNobody);
                 match owner {
                     RootOwner::Site => {
                         let note =
                             format!("the site serves no file until {} is repaired", root.display());
-                        files.fail(Effect::SomeRefused, &format_args!("{reason}; {note}"));
+                        files.fail(Effect::NothingToServe, &format_args!("{reason}; {note}"));
                     }
                     RootOwner::Route => files.warn(Effect::NothingToServe, &reason),
                 }
             }
-            error.kind() == io::ErrorKind::TimedOut
+            (error.kind() == io::ErrorKind::TimedOut, false)
         });
+        if is_empty {
+            // `RequiredRoots` reports it, because it can change without a reload.
+            let reason = format_args!("{} can't be used: it is empty", root.display());
+            files.record(root, &reason, Flaw::ServesNobody);
+        }
         Self {
             may_hang,
             blocking_lookups: Arc::new(Semaphore::new(MAX_BLOCKING_LOOKUPS)),

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use time::OffsetDateTime;
 
-pub(crate) use hold_back::{Held, Rehearsal, Reloaded};
+pub(crate) use hold_back::{Held, Initiative, Rehearsal, Reloaded};
 pub(crate) use inventory::Inventory;
 pub(crate) use shared_resources::{HANDSHAKES_FAIL, Required, SharedResources, StartErrors};
 pub use start_error::StartError;

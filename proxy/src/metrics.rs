@@ -45,7 +45,7 @@ pub(crate) use lookups::{Lookup, Lookups};
 pub(crate) use passthroughs::PassthroughResult;
 pub(crate) use quic::QuicEvent;
 pub(crate) use refusals::{RefusedConnection, RefusedRequest};
-pub(crate) use reloads::GenerationGuard;
+pub(crate) use reloads::{GenerationGuard, ReloadFailure};
 pub(crate) use requests::{ServerError, SiteRequests, WorkerRequests};
 pub(crate) use shared_limits::SharedLimitMessage;
 pub(crate) use shortages::Shortage;

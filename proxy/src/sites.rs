@@ -200,8 +200,13 @@ impl Site {
 
     /// Whether one of the site's hosts matches `host`, which is in lower case.
     pub(crate) fn has_host(&self, host: &str) -> bool {
+        Self::hosts_match(&self.hosts, host)
+    }
+
+    /// Like [`Self::has_host`], for a site with these `hosts`.
+    pub(crate) fn hosts_match(hosts: &[HostPattern], host: &str) -> bool {
         let parent = host.split_once('.').map(|(_, parent)| parent);
-        self.hosts.iter().any(|pattern| {
+        hosts.iter().any(|pattern| {
             pattern.is_any()
                 || pattern.is_url_host(host)
                 || pattern.wildcard_suffix().is_some_and(|suffix| {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::network_list::NetworkList;
 use crate::config::{AddressFilter, Config, Network};
-use crate::file_loader::{Effect, FileLoader};
+use crate::file_loader::{Effect, FileLoader, LoadedFiles};
 use crate::http::respond::ForwardError;
 
 /// The size limit of a file in bytes, which is enough for 100,000 networks with comments.
@@ -47,7 +47,15 @@ impl Addresses {
             Some((path.clone(), list))
         });
         let denied = filter.deny_files.iter().filter_map(|path| {
-            let parse = |text: &str| NetworkList::parse(text, "deny").map(Arc::new).map(Denied);
+            let parse = |text: &str| {
+                let list = NetworkList::parse(text, "deny")?;
+                if list.is_blank && files.expects_list(path) {
+                    return Err(io::Error::other(
+                        "it is empty, as during a download (to deny nobody, put a comment in it)",
+                    ));
+                }
+                Ok(Denied(Arc::new(list)))
+            };
             let list = load("deny-file", path, files, parse);
             let Denied(list) = list.inspect_err(|error| refuse(path, error)).ok()?;
             Some((path.clone(), list))
@@ -87,6 +95,11 @@ impl Addresses {
     }
 }
 
+/// Whether the version of a `deny-file` that is in use is blank. `None` if there is none.
+pub(crate) fn is_deny_file_blank(files: &LoadedFiles, path: &Path) -> Option<bool> {
+    files.content(path).map(|Denied(list)| list.is_blank)
+}
+
 /// Returns warnings about entries that have no effect because of a file's content.
 pub(crate) fn address_warnings(config: &Config, files: &FileLoader<'_>) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
@@ -121,7 +134,7 @@ fn load<T: Clone + Send + Sync + 'static>(
     key: &str,
     path: &Path,
     files: &FileLoader<'_>,
-    parse: fn(&str) -> io::Result<T>,
+    parse: impl Fn(&str) -> io::Result<T>,
 ) -> io::Result<T> {
     let parse = |bytes: io::Result<Vec<u8>>| {
         let parsed =

@@ -132,6 +132,7 @@ impl Problem {
             Self::File(file) => match file.effect {
                 Effect::AllRefused => 4,
                 Effect::SomeRefused => 3,
+                Effect::NothingToServe if file.is_error => 3,
                 Effect::Substituted | Effect::NothingToServe => 0,
             },
             Self::Stale { .. }
@@ -219,9 +220,9 @@ impl fmt::Display for Problem {
             | Self::EmptyRoot(reason)
             | Self::NotStapled(reason)
             | Self::UpperCaExpires(reason)
-            | Self::File(FileProblem { reason, .. })
             | Self::DependencyExpired(reason)
             | Self::DependencyExpires(reason) => f.write_str(reason),
+            Self::File(problem) => write!(f, "{problem}"),
             Self::KeyType(algorithm) => {
                 write!(f, "browsers such as Chromium don't support the key type {algorithm}")
             }

@@ -72,7 +72,9 @@ pub(crate) fn check_all(
     now: OffsetDateTime,
 ) -> Outcome {
     let mut outcome = Outcome::default();
-    let StartErrors { mut fatal, files: mut unusable, loaded } = start::load_errors(config, keys);
+    let StartErrors { mut fatal, files: mut unusable, empty_lists, loaded } =
+        start::load_errors(config, keys);
+    unusable.extend(empty_lists);
     if file_io::is_any_hanging() {
         // The other checks have no timeouts.
         let skipped = unusable_file("a file does not respond, so the other checks were skipped");
@@ -99,12 +101,10 @@ pub(crate) fn check_all(
         _ => {}
     }
     let errors = outcome.entries().filter(|it| it.is_error);
-    let reported: HashSet<_> = errors
-        .map(|it| it.message.trim_end_matches(HANDSHAKES_FAIL).trim_end_matches("; "))
-        .collect();
+    let reported: HashSet<_> = errors.map(|it| it.cause.as_ref().unwrap_or(&it.message)).collect();
     let is_unreported = |error: &StartError| {
         let mut causes = successors(Some::<&dyn Error>(error), |&it| it.source());
-        !causes.any(|cause| reported.contains(&*cause.to_string()))
+        !causes.any(|cause| reported.contains(&cause.to_string()))
     };
     fatal.retain(is_unreported);
     unusable.retain(is_unreported);
@@ -231,7 +231,7 @@ pub(crate) fn check_syntax(config: &Config) -> Outcome {
 /// Checks that the running proxy could apply all of the configuration. Contacts only that.
 pub(crate) fn check_reload(config: &Config, draft: Option<&str>, keys: &EngineKeys) -> Outcome {
     let mut report = Section::new(CONFIGURATION);
-    let StartErrors { fatal, files, loaded } = start::load_errors(config, keys);
+    let StartErrors { fatal, files, loaded, .. } = start::load_errors(config, keys);
     report.entries.extend(fatal.iter().map(cant_start).chain(files.iter().map(file_error)));
     report.entries.extend(config.serves_nothing().then_some(NO_SITES).map(cant_start));
     report.entries.extend(control::conflict(config).map(cant_start));
@@ -346,7 +346,7 @@ fn check_certificate(
     let file = (site.cert.files().len() > 1).then(|| path.to_owned());
     let mut report = Section { file, ..site_section(site) };
     if let Err(error) = TlsPolicy::from_settings(config, site, &FileLoader::default()) {
-        report.fail(Kind::UnusableFile, format_args!("{error}; {HANDSHAKES_FAIL}"));
+        report.fail_handshakes(error);
     }
     let mut path = path;
     let mut loaded = Chain::load_for_site(path, config.is_cnsa2);
@@ -365,7 +365,7 @@ fn check_certificate(
     let chain = match loaded {
         Ok(chain) => chain,
         Err(error) if site.cert.files().len() == 1 => {
-            report.fail(Kind::UnusableFile, format_args!("{error}; {HANDSHAKES_FAIL}"));
+            report.fail_handshakes(error);
             return report;
         }
         Err(error) => {

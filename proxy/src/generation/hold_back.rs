@@ -5,11 +5,14 @@
 //! new settings. [`decide`] makes the choice.
 
 mod decide;
+mod deny_files;
+mod names;
 mod probe;
 mod tables;
 mod version;
 
 use std::borrow::Cow;
+use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
 
@@ -18,14 +21,24 @@ use time::OffsetDateTime;
 use super::{Generation, Required, SharedResources, StartError};
 use crate::certs::served::SiteCertificates;
 use crate::config::{Config, HostPattern, SiteSettings};
-use crate::file_loader::{Effect, FileLoader, FileProblem, Flaw, LoadedFiles, Unusable};
-use crate::files::RequiredRoots;
+use crate::file_loader::{Effect, FileLoader, FileProblem, LoadedFiles, Unusable};
+use crate::files::private_files;
 use crate::signing::Side;
 use decide::{Verdict, decide};
+use names::NameChanges;
 use probe::{Probes, Purpose};
-pub(super) use tables::Included;
+pub(super) use tables::{Directories, Included};
 pub(super) use version::upstream_owner;
 use version::{Catalog, Version};
+
+/// The origin of a reload.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Initiative {
+    /// An operator says that the files are complete.
+    Requested,
+    /// A file may be half written.
+    Automatic,
+}
 
 /// The result of a reload.
 pub(crate) struct Reloaded {
@@ -71,6 +84,7 @@ impl SharedResources {
         running: &Config,
         previous: &Generation,
         mut required: Required,
+        initiative: Initiative,
     ) -> Result<Reloaded, StartError> {
         let (mut config, mut held) = tables::hold_back(wanted, running)?;
         let pairs = pair(wanted, running);
@@ -78,10 +92,19 @@ impl SharedResources {
             // That site fails only if it did before, or for a new restriction, which must apply.
             required = Required::Nothing;
         }
-        let mut generation = self.generation(&config, Some(previous), required)?;
+        let mut files = FileLoader::new(Some(&previous.files));
+        if initiative == Initiative::Automatic {
+            let lists = deny_files::expected(wanted, (running, &previous.files), &pairs);
+            files = files.expecting(lists);
+        }
+        let mut generation = self.generation_with(files, &config, Some(previous), required)?;
         let mut plan = Plan::new((wanted, &generation.files), (running, &previous.files), &pairs);
         held.append(&mut plan.held);
         let mut needs_rebuild = !plan.kept.is_empty();
+        if !plan.kept.is_empty() {
+            // A kept root may contain the password file of a site that is gone.
+            config.to_mut().replaced_private_files.extend(private_files(running));
+        }
         for (index, (site, pair)) in wanted.sites.iter().zip(&pairs).enumerate() {
             let Some(old) = pair.map(|it| &running.sites[it]) else { continue };
             if !plan.kept.contains_key(&index)
@@ -154,8 +177,7 @@ impl SharedResources {
             && !site.cert.files().is_empty()
             && let Some(refusal) = own.file_problems.first()
         {
-            let reason = refusal.reason.trim_end_matches(super::HANDSHAKES_FAIL);
-            problem = Some(reason.trim_end_matches("; ").to_owned());
+            problem = Some(refusal.reason.to_string());
         }
         problem.or_else(|| new.source_problem(site, old, previous, self))
     }
@@ -171,14 +193,14 @@ pub(crate) struct Rehearsal {
 }
 
 impl<'a> Plan<'a> {
-    /// `files` are those of `wanted` as a restart would load them. Blocks.
+    /// `files` are those of `wanted` as a restart would load them.
     fn new(
         (wanted, files): (&Config, &LoadedFiles),
         (running, previous_files): (&'a Config, &LoadedFiles),
         pairs: &[Option<usize>],
     ) -> Self {
         let mut plan = Self::default();
-        let mut probes = Probes::default();
+        let name_changes = LazyCell::new(|| NameChanges::new(running, wanted));
         let new = Catalog::new(wanted);
         let old = Catalog::new(running);
         for (index, (site, pair)) in wanted.sites.iter().zip(pairs).enumerate() {
@@ -186,19 +208,12 @@ impl<'a> Plan<'a> {
             let mut unusable = new.unusable(index, files);
             // A controller may withdraw what it has provided.
             unusable.retain(|it| !wanted.is_in_document(&it.path));
-            if site.to != running.sites[old_index].to
-                && let Some(root) = RequiredRoots::site_root(site)
-                && !unusable.iter().any(|it| it.path == *root)
-                && let Some(reason) = probes.problem(Purpose::Content, root)
-            {
-                unusable.push(Unusable { path: root.clone(), reason, flaw: Flaw::ServesNobody });
-            }
             if unusable.is_empty() {
                 continue;
             }
             let previous = old.version(old_index, previous_files);
             let edited = Version { unusable, ..new.version(index, files) };
-            match decide(&previous, &edited) {
+            match decide(&previous, &edited, &name_changes) {
                 Verdict::Edited => continue,
                 Verdict::Unchanged => {}
                 Verdict::Previous(awaited) => {
@@ -242,9 +257,8 @@ impl Generation {
             };
             let entry = owners.entry(owner.name().into());
             let problems = &mut entry.or_insert_with(|| SiteCertificates::new(side)).file_problems;
-            let reason = message.as_str().into();
             // It comes first, because `hsm-proxy reload` prints only one error.
-            problems.insert(0, FileProblem { effect: Effect::Substituted, reason, is_error: true });
+            problems.insert(0, FileProblem::error(Effect::Substituted, message));
         }
         if !all.is_empty() {
             self.update_health(&self.known_keys, OffsetDateTime::now_utc());

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::hold_back::Included;
+use super::hold_back::{Directories, Included};
 use super::{Generation, StartError};
-use crate::config::Config;
+use crate::config::{Config, Destination};
 use crate::file_loader::{Effect, Flaw};
 
 /// The state of a running proxy's files. It is passed between processes of different versions.
@@ -15,6 +15,7 @@ use crate::file_loader::{Effect, Flaw};
 pub(crate) struct Inventory {
     gaps: HashSet<Gap>,
     included: Included,
+    directories: Directories,
 }
 
 /// A site, upstream or table that refuses clients, and the file that it lacks if that is known.
@@ -22,10 +23,14 @@ type Gap = (String, Option<PathBuf>);
 
 impl Inventory {
     pub(crate) fn new(config: &Config, generation: &Generation) -> Self {
-        Self {
-            gaps: gaps(generation).map(|(gap, _)| gap).collect(),
-            included: Included::new(config),
+        let mut gaps: HashSet<_> = gaps(generation).map(|(gap, _)| gap).collect();
+        // Both processes find the same in a root, which may have been emptied since the reload.
+        for site in &config.sites {
+            if let Destination::Files(root) = &site.to {
+                gaps.insert((site.name().to_owned(), Some(root.clone())));
+            }
         }
+        Self { gaps, included: Included::new(config), directories: Directories::new(config) }
     }
 
     /// Checks the first generation of a new process.
@@ -35,6 +40,11 @@ impl Inventory {
     /// If it lacks a file that the running process does not lack.
     pub(crate) fn check(&self, config: &Config, generation: &Generation) -> Result<(), StartError> {
         self.included.check(config)?;
+        let buffers = self.directories.buffer_problem(config).map(|it| ("[limits]", it));
+        let state = || self.directories.state_problem(config).map(|it| ("[acme]", it));
+        if let Some((table, reason)) = buffers.or_else(state) {
+            return Err(StartError::Upgrade { owner: table.to_owned(), reason });
+        }
         match gaps(generation).find(|(gap, _)| !self.gaps.contains(gap)) {
             Some(((owner, _), reason)) => Err(StartError::Upgrade { owner, reason: reason.into() }),
             None => Ok(()),

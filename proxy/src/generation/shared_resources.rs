@@ -65,7 +65,8 @@ pub(crate) struct SharedResources {
 /// How much of a configuration must work for it to be loaded.
 #[derive(Clone, Copy)]
 pub(crate) enum Required {
-    /// For an upgrade from a process that does not report which files it has.
+    /// For an upgrade from a process that does not report which files it has. Roots are exempt,
+    /// because that process runs without them too.
     AllFiles,
     /// A site that can complete a handshake, or a passthrough.
     OneSite,
@@ -80,6 +81,8 @@ pub(crate) struct StartErrors {
     pub(crate) fatal: Vec<StartError>,
     /// Those that affect only the settings that name an unusable file.
     pub(crate) files: Vec<StartError>,
+    /// The lists that admit nobody. They may be intended, so they must not prevent a reload.
+    pub(crate) empty_lists: Vec<StartError>,
     pub(crate) loaded: LoadedFiles,
 }
 
@@ -144,7 +147,10 @@ impl SharedResources {
         let (sites, staples) =
             self.sites(&mut loader, config, &upstreams, &passwords, &exposed, &mut errors)?;
         let is_enough = match required {
-            Required::AllFiles => false,
+            Required::AllFiles => {
+                errors.retain(|error| !is_missing_root(error));
+                false
+            }
             Required::OneSite => has_one_site(&loader, config),
             Required::Nothing => true,
         };
@@ -284,8 +290,17 @@ impl SharedResources {
         if !has_one_site(&loader, config) {
             fatal.append(&mut errors);
         }
+        let mut empty_lists = Vec::new();
+        for (site, certificates) in &loader.sites {
+            for problem in &certificates.file_problems {
+                if problem.effect == Effect::SomeRefused && !problem.is_error {
+                    let source = problem.clone().into();
+                    empty_lists.push(StartError::Site { site: site.to_string(), source });
+                }
+            }
+        }
         drop(loader);
-        StartErrors { fatal, files: errors, loaded: files.finish() }
+        StartErrors { fatal, files: errors, empty_lists, loaded: files.finish() }
     }
 
     /// Returns the certificates from files with which the sites and upstreams would start, by name.
@@ -323,7 +338,9 @@ impl SharedResources {
         let files = loader.loader;
         files.set_owner(Some(settings.name()));
         let mut refuse = |error: StartError| {
-            files.warn(Effect::AllRefused, &format_args!("{error}; {HANDSHAKES_FAIL}"));
+            let problem = FileProblem::error(Effect::AllRefused, &error);
+            let consequence = Some(HANDSHAKES_FAIL);
+            files.report(FileProblem { consequence, is_error: false, ..problem });
             errors.push(error);
         };
         let mut certificates = match loader.load_site(config, settings) {
@@ -357,7 +374,7 @@ impl SharedResources {
         });
         let site_error = |source| StartError::Site { site: name.to_owned(), source };
         for problem in files.take_problems() {
-            errors.extend(problem.is_error.then(|| site_error(problem.reason.to_string().into())));
+            errors.extend(problem.is_error.then(|| site_error(problem.clone().into())));
             let entry = loader.sites.entry(name.into());
             entry
                 .or_insert_with(|| SiteCertificates::new(Side::Server))
@@ -407,6 +424,11 @@ impl SharedResources {
     }
 }
 
+fn is_missing_root(error: &StartError) -> bool {
+    let StartError::Site { source, .. } = error else { return false };
+    source.downcast_ref::<FileProblem>().is_some_and(|it| it.effect == Effect::NothingToServe)
+}
+
 /// Whether the sites that `loader` has loaded satisfy [`Required::OneSite`].
 fn has_one_site(loader: &CertificateLoader<'_>, config: &Config) -> bool {
     // A bad certificate must not hold back the controller's other changes.
@@ -439,10 +461,11 @@ fn report_forwarded_files(
                 "the previous load balancers are trusted until the proxy restarts",
             )
         };
-        let reason = format!("{problem}; {note}").into();
+        let problem =
+            FileProblem { consequence: Some(note), ..FileProblem::error(effect, problem) };
         let table = loader.client_certs.entry("[proxy]".into());
         let table = table.or_insert_with(|| SiteCertificates::new(Side::Client));
-        table.file_problems.push(FileProblem { effect, reason, is_error: true });
+        table.file_problems.push(problem);
     }
 }
 
@@ -482,4 +505,41 @@ fn upstreams(
         }
         group
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::pki_types::SubjectPublicKeyInfoDer;
+    use rustls::sign::SigningKey;
+
+    use super::*;
+    use crate::signing::keys::KeyError;
+
+    struct NoKeys;
+
+    impl KeySource for NoKeys {
+        fn signing_key(
+            &self,
+            _: &SubjectPublicKeyInfoDer<'_>,
+        ) -> Result<Arc<dyn SigningKey>, KeyError> {
+            panic!("plain sites need no key")
+        }
+    }
+
+    #[test]
+    fn an_upgrade_without_an_inventory_requires_all_files_except_roots() {
+        let state = tempfile::tempdir().unwrap();
+        let resources = SharedResources::new(Arc::new(NoKeys)).unwrap();
+        for (keys, is_accepted) in [("", true), ("basic-auth = '/missing/users'", false)] {
+            let config = Config::parse(&format!(
+                "proxy.plain-listen = ['127.0.0.1:0']\nacme.state-dir = {:?}\n[[site]]\n\
+                 host = 'a'\nplain = 'serve'\nto = 'files:/missing/root'\n{keys}",
+                state.path()
+            ));
+            match resources.generation(&config.unwrap(), None, Required::AllFiles) {
+                Ok(_) => assert!(is_accepted),
+                Err(error) => assert!(!is_accepted && error.to_string().contains("users")),
+            }
+        }
+    }
 }

@@ -136,8 +136,10 @@ pub enum StartError {
     NewFile(String),
     /// A new entry of `include` loads nothing, and a file that was included no longer is.
     #[error(
-        "include: \"{pattern}\" matches no file with content, so {} would be dropped; all sites \
-         are served as before. Correct the pattern, or remove the old one in an edit of its own",
+        "include: \"{pattern}\" matches no file with content, so {} would be dropped, with its \
+         sites, routes and their restrictions; all sites are served as before, but a restart would \
+         drop it. Correct the pattern. Only if you want to drop all that, remove the old pattern \
+         in an edit of its own",
         .dropped.display()
     )]
     EmptyInclude {

@@ -20,9 +20,16 @@ pub(crate) struct Reloads {
 
 #[derive(Default)]
 struct Causes {
-    /// The configuration file that is invalid or unreadable. Its error may quote a secret.
-    invalid: Option<PathBuf>,
+    failed_reload: Option<ReloadFailure>,
     failed_upgrade: Option<String>,
+}
+
+/// A cause of a failed reload that the status page may show.
+pub(crate) enum ReloadFailure {
+    /// This configuration file is invalid or unreadable. Its error may quote a secret.
+    Invalid(PathBuf),
+    /// A start would accept the configuration. The text says what that would lose.
+    Rejected(String),
 }
 
 /// Counts a generation as live until dropped.
@@ -45,7 +52,7 @@ impl Reloads {
     pub(crate) fn succeeded(&self, needs_restart: bool) {
         self.succeeded.fetch_add(1, Relaxed);
         self.is_behind.store(needs_restart.into(), Relaxed);
-        self.causes().invalid = None;
+        self.causes().failed_reload = None;
     }
 
     /// Counts a reload of the running configuration, which leaves `is_behind` unchanged.
@@ -53,8 +60,8 @@ impl Reloads {
         self.succeeded.fetch_add(1, Relaxed);
     }
 
-    pub(crate) fn failed(&self, invalid: Option<PathBuf>) {
-        self.causes().invalid = invalid;
+    pub(crate) fn failed(&self, cause: Option<ReloadFailure>) {
+        self.causes().failed_reload = cause;
         self.failed.fetch_add(1, Relaxed);
         self.is_behind.store(1, Relaxed);
     }
@@ -78,8 +85,9 @@ impl Reloads {
         let causes = self.causes();
         let mut all = Vec::new();
         if self.is_behind() {
-            let cause = match &causes.invalid {
-                Some(file) => format!(
+            let cause = match &causes.failed_reload {
+                Some(ReloadFailure::Rejected(reason)) => reason.clone(),
+                Some(ReloadFailure::Invalid(file)) => format!(
                     "{} is invalid or unreadable: all sites are served as before, but the next \
                      start will fail",
                     file.display()

@@ -17,8 +17,10 @@ use tokio::sync::{mpsc, watch};
 use crate::capacity::Capacity;
 use crate::config::{Config, Document, ListenerKind, ProxySettings};
 use crate::generation::{
-    Generation, Held, Inventory, Rehearsal, Reloaded, Required, SharedResources, StartError,
+    Generation, Held, Initiative, Inventory, Rehearsal, Reloaded, Required, SharedResources,
+    StartError,
 };
+use crate::metrics::ReloadFailure;
 use crate::quic::Port;
 use crate::upstream::EndpointMap;
 use crate::worker::{CloseSignal, WorkerCommand, listener};
@@ -84,7 +86,7 @@ struct State {
 /// Whether a configuration is offered for the first time.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Attempt {
-    First,
+    First(Initiative),
     /// A repeated failure is not counted, and nothing is replaced unless a file was repaired.
     Retry,
 }
@@ -150,7 +152,12 @@ impl Reloader {
     ///
     /// Returns a [`StartError`], leaving the previous configuration in effect.
     pub fn reload(&self, config: &Config) -> Result<Vec<&'static str>, StartError> {
-        self.inner.reload(Some(config), Attempt::First)
+        self.inner.reload(Some(config), Attempt::First(Initiative::Requested))
+    }
+
+    /// Like [`Self::reload`], because a file has changed.
+    fn follow_change(&self, config: &Config) -> Result<Vec<&'static str>, StartError> {
+        self.inner.reload(Some(config), Attempt::First(Initiative::Automatic))
     }
 
     /// Retries a configuration that failed earlier, or had settings held back.
@@ -165,7 +172,7 @@ impl Reloader {
     ///
     /// The same as [`Self::reload`].
     pub(crate) fn reload_files(&self) -> Result<(), StartError> {
-        self.inner.reload(None, Attempt::First).map(drop)
+        self.inner.reload(None, Attempt::First(Initiative::Automatic)).map(drop)
     }
 
     /// Replaces the controller's part of the configuration. Blocks.
@@ -181,7 +188,7 @@ impl Reloader {
             config,
             Some(document),
             Required::Nothing,
-            Attempt::First,
+            Attempt::First(Initiative::Automatic),
         )?;
         self.inner.resources.metrics.reloads.files_reloaded();
         Ok(())
@@ -322,7 +329,7 @@ impl Reloader {
     /// Counts a reload that failed because the file could not be loaded. `invalid` is the file with
     /// which the proxy would not start.
     fn count_failure(&self, invalid: Option<PathBuf>) {
-        self.inner.resources.metrics.reloads.failed(invalid);
+        self.inner.resources.metrics.reloads.failed(invalid.map(ReloadFailure::Invalid));
     }
 }
 
@@ -348,8 +355,10 @@ impl Inner {
             // Reloading the running configuration doesn't bring it up to date with the file.
             Ok(_) if is_same_config => self.resources.metrics.reloads.files_reloaded(),
             Ok(restart) => self.resources.metrics.reloads.succeeded(!restart.is_empty()),
-            Err(_) if attempt == Attempt::First && !is_same_config => {
-                self.resources.metrics.reloads.failed(None);
+            Err(error) if attempt != Attempt::Retry && !is_same_config => {
+                let is_rejected = matches!(error, StartError::EmptyInclude { .. });
+                let cause = is_rejected.then(|| ReloadFailure::Rejected(error.to_string()));
+                self.resources.metrics.reloads.failed(cause);
             }
             Err(_) => {}
         }
@@ -372,8 +381,12 @@ impl Inner {
         let config = combined.as_ref().unwrap_or(&local);
         let previous = Arc::clone(&self.generation.borrow());
         let running = state.effective.as_ref().unwrap_or(&state.current);
+        let initiative = match attempt {
+            Attempt::First(initiative) => initiative,
+            Attempt::Retry => Initiative::Automatic,
+        };
         let Reloaded { generation, effective, held } =
-            self.resources.reload(config, running, &previous, required)?;
+            self.resources.reload(config, running, &previous, required, initiative)?;
         if attempt == Attempt::Retry && !held.is_empty() && held == state.held && state.is_applied {
             return Ok(needs_restart(&state.initial, &local));
         }

@@ -9,6 +9,7 @@ use serde::Serialize;
 use super::{Report, SiteReport};
 use crate::certs::health::Problem;
 use crate::finding::{Finding, Kind, Severity};
+use crate::generation::HANDSHAKES_FAIL;
 
 /// Everything that a check has found.
 #[derive(Default)]
@@ -52,6 +53,9 @@ pub(super) struct Entry {
     /// The site that it is about, if the subject is less specific.
     #[serde(skip)]
     pub(super) site: Option<String>,
+    /// The cause alone, if the message also states its effect.
+    #[serde(skip)]
+    pub(super) cause: Option<String>,
 }
 
 /// The kinds of findings that only a check has, and those of the proxy.
@@ -160,6 +164,13 @@ impl Section {
         self.entries.push(Entry::error(kind, &self.subject, error));
     }
 
+    /// Adds the error of a file without which the site's handshakes fail.
+    pub(super) fn fail_handshakes(&mut self, cause: impl Display) {
+        let message = format!("{cause}; {HANDSHAKES_FAIL}");
+        let entry = Entry::error(Kind::UnusableFile, &self.subject, message);
+        self.entries.push(Entry { cause: Some(cause.to_string()), ..entry });
+    }
+
     pub(super) fn has_errors(&self) -> bool {
         self.entries.iter().any(|it| it.is_error)
     }
@@ -204,6 +215,7 @@ impl Entry {
             is_running: false,
             needs_order: false,
             site: None,
+            cause: None,
         }
     }
 

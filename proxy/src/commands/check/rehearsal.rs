@@ -10,6 +10,7 @@ use crate::file_loader::LoadedFiles;
 use crate::finding::{Kind, Severity};
 use crate::generation::Rehearsal;
 use crate::process::reload::rehearse_reload;
+use crate::{acme, spool};
 
 /// Fails the check for each such edit. `files` are those of `config` as a start would load them.
 pub(super) fn add_held_edits(
@@ -23,6 +24,8 @@ pub(super) fn add_held_edits(
     if files.all_unusable().next().is_none()
         && config.empty_includes.is_empty()
         && !outcome.entries().any(|it| kinds.contains(&it.kind))
+        && spool::directory_warning(config).is_none()
+        && acme::storage_problem(&config.acme).is_none()
     {
         return;
     }

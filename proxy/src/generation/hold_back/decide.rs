@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
+use super::names::NameChanges;
 use super::version::Version;
 use crate::config::{
     AuthService, Change, Config, Destination, ListenerKind, Network, RouteOrder, RouteRule,
@@ -35,7 +36,15 @@ struct List<'a> {
     files: Vec<&'a PathBuf>,
 }
 
-pub(super) fn decide<'a>(previous: &Version<'_>, edited: &'a Version<'_>) -> Verdict<'a> {
+pub(super) fn decide<'a>(
+    previous: &Version<'_>,
+    edited: &'a Version<'_>,
+    name_changes: &NameChanges<'_>,
+) -> Verdict<'a> {
+    // The previous version was not written for a name that falls to the site now.
+    if name_changes.affect(&edited.site) {
+        return Verdict::Edited;
+    }
     // The files without which a restart would refuse requests that are served now.
     let mut awaited = Vec::new();
     let mut has_last_good = false;
@@ -60,6 +69,8 @@ pub(super) fn decide<'a>(previous: &Version<'_>, edited: &'a Version<'_>) -> Ver
     let change = Comparison { previous, edited, awaited: &awaited }.change();
     match change {
         Change::None => Verdict::Previous(awaited),
+        // The new contents may admit clients who are meant only for the new destination.
+        Change::Harmless if has_new_contents(previous, edited) => Verdict::Edited,
         // A controller's previous certificates and servers may no longer be the site's.
         Change::Harmless if !edited.site.is_controlled => Verdict::Previous(awaited),
         _ => Verdict::Edited,
@@ -233,6 +244,13 @@ fn is_everybody(network: &Network) -> bool {
 fn lacked_by<'a>(version: &'a Version<'_>, service: &AuthService) -> &'a [PathBuf] {
     let Destination::Upstream(name) = &service.destination else { return &[] };
     version.upstream(name).map_or(&[], |it| &it.lacked)
+}
+
+/// Whether a usable file that both versions name has changed.
+fn has_new_contents(previous: &Version<'_>, edited: &Version<'_>) -> bool {
+    edited.contents.iter().any(|(path, digest)| {
+        previous.contents.iter().any(|old| old.0 == *path && old.1 != *digest)
+    })
 }
 
 /// Whether the site or a route has this root, password file or `allow-file`.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::config::{
     Config, Destination, Fallback, RouteRule, SiteSettings, UpstreamName, UpstreamSettings,
 };
-use crate::file_loader::{Flaw, KeptOwners, LoadedFiles, Unusable};
+use crate::file_loader::{Contents, Flaw, KeptOwners, LoadedFiles, Unusable};
 
 /// One version of a site. Its upstreams have the names that were written for them.
 pub(super) struct Version<'a> {
@@ -18,6 +18,8 @@ pub(super) struct Version<'a> {
     pub(super) upstreams: Vec<UpstreamVersion>,
     /// The files that the site or its upstreams have to do without.
     pub(super) unusable: Vec<Unusable>,
+    /// The site's usable files of passwords, addresses, client CAs and revocations.
+    pub(super) contents: Contents,
 }
 
 #[derive(PartialEq)]
@@ -62,7 +64,9 @@ impl<'a> Catalog<'a> {
         let mut routes: Vec<_> = self.routes[index].iter().cloned().map(Cow::into_owned).collect();
         routes.iter_mut().for_each(|route| route.bind_to(&site));
         let unusable = self.unusable(index, files);
-        let mut version = Version { config: self.config, site, routes, upstreams, unusable };
+        let contents = files.contents(site.name());
+        let config = self.config;
+        let mut version = Version { config, site, routes, upstreams, unusable, contents };
         version.rename_upstreams(UpstreamName::without_version);
         version
     }

@@ -298,7 +298,11 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, trigger: Trigger) ->
                 reloader.retry(&config)
             } else {
                 watched.referenced = referenced(&config);
-                reloader.reload(&config)
+                if is_requested {
+                    reloader.reload(&config)
+                } else {
+                    reloader.follow_change(&config)
+                }
             };
             if trigger != Trigger::Retry && reloader.holds_back_settings() {
                 watched.referenced.add(reloader.files_in_use());
@@ -402,7 +406,9 @@ fn site_errors(reloader: &Reloader) -> Option<String> {
         let errors = problems.filter(move |problem| match problem {
             Problem::Pending(_) | Problem::NameMismatch(..) => !is_ordered || has_failed(name),
             Problem::Stale { kind: "unreadable", .. } => !is_ordered || is_blocked(name),
-            Problem::File(file) => file.is_error || file.effect == Effect::AllRefused,
+            Problem::File(file) => {
+                file.is_error || matches!(file.effect, Effect::SomeRefused | Effect::AllRefused)
+            }
             other => other.is_error(),
         });
         errors.map(move |error| (name, error))

@@ -81,11 +81,50 @@ fn an_edit_waits_unless_it_changes_another_restriction() {
         let configs = [old, new].map(config);
         let previous = Catalog::new(&configs[0]).version(0, &files(old));
         let edited = Catalog::new(&configs[1]).version(0, &files(new));
-        let verdict = match decide(&previous, &edited) {
+        let verdict = match decide(&previous, &edited, &NameChanges::new(&configs[0], &configs[1]))
+        {
             Verdict::Previous(_) => "waits",
             Verdict::Edited => "applies",
             Verdict::Unchanged => "unchanged",
         };
         assert_eq!(verdict, expected, "{case}");
+    }
+}
+
+#[test]
+fn an_edit_applies_if_the_site_gets_the_names_of_another() {
+    let site = |host: &str| format!("[[site]]\nhost = {host}\ncert = '/c'\nto = 'respond:403'\n");
+    let admin = site("'admin.x.test'");
+    let default = |host: &str| format!("[tls]\ndefault-site = '{host}'\n");
+    let passthrough = "[[passthrough]]\nhost = 'admin.x.test'\nto = 'tcp://b:443'\n";
+    let stream = "[[stream]]\nlisten = ['[::]:443']\nhost = 'admin.x.test'\ncert = '/c'\n\
+                  to = 'tcp://b:1'\n";
+    let none = String::new;
+    for (host, old, new, waits) in [
+        ("*.x.test", admin.clone(), admin.clone(), true),
+        ("*.x.test", none(), admin.clone(), true),
+        ("*.y.test", admin.clone(), none(), true),
+        ("a", admin.clone(), none(), true),
+        ("a", default("a"), default("a"), true),
+        ("*.x.test", admin.clone(), none(), false),
+        ("*.x.test", site("['b', 'admin.x.test']"), site("'b'"), false),
+        ("*.x.test", passthrough.to_owned(), none(), false),
+        ("*.x.test", stream.to_owned(), none(), false),
+        ("**.test", site("'*.x.test'"), none(), false),
+        ("*", admin.clone(), none(), false),
+        ("a", default("a") + &admin, default("a"), false),
+        ("a", default("admin.x.test") + &admin, default("a") + &admin, false),
+    ] {
+        let configs = [("http://b", &old), ("files:/blank", &new)].map(|(to, others)| {
+            let own = format!("[[site]]\nhost = '{host}'\ncert = '/c'\nto = '{to}'\n");
+            Config::parse(&(own + others)).unwrap()
+        });
+        let loader = FileLoader::default();
+        loader.set_owner(Some(host));
+        loader.record(Path::new("/blank"), &"unusable", Flaw::ServesNobody);
+        let previous = Catalog::new(&configs[0]).version(0, &LoadedFiles::default());
+        let edited = Catalog::new(&configs[1]).version(0, &loader.finish());
+        let verdict = decide(&previous, &edited, &NameChanges::new(&configs[0], &configs[1]));
+        assert_eq!(matches!(verdict, Verdict::Previous(_)), waits, "{host}\n{old}\n{new}");
     }
 }

@@ -3,8 +3,9 @@
 //! There are three oracles: the same proxy before the edit, a new one with the same files, and a
 //! new one that has all the files, as intended. A site may differ from the first two in three ways:
 //!
-//! * New contents of a usable file always apply, so that a password can be revoked. No edit here
-//!   changes them.
+//! * New contents of a usable file always apply, so that a password can be revoked. "As before"
+//!   therefore means the previous configuration with the new contents. They must not open a
+//!   destination that the same edit replaces, unless it also drops the file or is rejected.
 //! * A host keeps its previous certificate, which admits nobody. The oracles get it too.
 //! * `[limits]` and `[timeouts]` protect the process, and apply to all sites. No edit changes them.
 
@@ -33,27 +34,38 @@ fn each_site_is_served_as_before_or_as_after_a_restart() {
     let running = Instance::new(&world, Files::AsTheyAre);
     let restarted = Instance::new(&world, Files::AsTheyAre);
     let intended = Instance::new(&world, Files::AsIntended);
-    let mut settings = Settings::new(&mut random);
+    let mut settings = Settings::new(&mut random, 0);
     let _process = running.start(&settings);
     let mut tally = BTreeMap::<_, usize>::new();
     let mut failures = Vec::new();
     for round in 0..sample_or_full(3, 30) {
+        world.restore_widened();
         world.remove_mistyped_files();
-        settings = Settings::new(&mut random);
+        settings = Settings::new(&mut random, round);
         running.reload(&settings).success();
         let mut before = running.visit();
         let mut wanted = Vec::new();
         for step in 0..EDITS_PER_ROUND {
             let earlier = settings.clone();
-            settings.edit(&mut random);
+            settings.edit(&mut random, step);
             settings.damaged.iter().for_each(|name| world.damage(name));
+            let mut unedited = None;
+            if step == 0 {
+                // In this order, an automatic reload in between does not change the result.
+                running.configure(&settings);
+                world.widen(settings.widened);
+                unedited = Some(intended.visit_new_process(&earlier));
+            }
             let reload = running.reload(&settings);
             let after = running.visit();
             let fresh = restarted.visit_new_process(&settings);
             wanted = intended.visit_new_process(&settings);
             for (index, site) in settings.sites.iter().enumerate() {
+                let is_moved = settings.moves_behind_widened_file(&earlier, index)
+                    && !settings.is_include_mistyped;
+                let before = unedited.as_ref().filter(|_| !is_moved).unwrap_or(&before);
                 let [before, after, fresh, wanted] =
-                    [&before, &after, &fresh, &wanted].map(|all| &all[index]);
+                    [before, &after, &fresh, &wanted].map(|all| &all[index]);
                 let mut outcome = judge(before, after, fresh, wanted);
                 let is_restricted = step == 0 && site.has_other_inline_rules(&earlier.sites[index]);
                 let must_apply = is_restricted || !settings.names_unusable_file(index);

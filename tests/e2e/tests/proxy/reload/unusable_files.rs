@@ -102,6 +102,109 @@ fn an_empty_deny_file_denies_nobody() {
 }
 
 #[test]
+fn an_automatic_reload_lifts_no_ban_for_an_empty_deny_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let [bans, new] = ["bans", "new"].map(|name| directory.path().join(name));
+    fs::write(&bans, "127.0.0.1").unwrap();
+    let proxy = PlainProxy::start(directory.path(), "to = 'respond:200'\ndeny-file = 'DIR/bans'");
+    let edit = |old: &str, new: &str| {
+        replace(&proxy.file, fs::read_to_string(&proxy.file).unwrap().replace(old, new));
+    };
+    let await_finding = |file: &str| {
+        wait::eventually("the empty file is reported", || {
+            assert_eq!(status(&proxy, "/"), "403");
+            let text = findings(&proxy);
+            text.contains("stale-file") && text.contains(&format!("{file}: it is empty"))
+        });
+        assert_eq!(status(&proxy, "/"), "403");
+    };
+    fs::write(&bans, "").unwrap();
+    await_finding("bans");
+    replace(&bans, "127.0.0.2");
+    wait::eventually("the new list applies", || status(&proxy, "/") == "200");
+
+    proxy.reload("to = 'respond:200'\ndeny = ['127.0.0.1']").success();
+    fs::write(&new, "").unwrap();
+    edit("deny = ['127.0.0.1']", &format!("deny-file = {new:?}"));
+    await_finding("new");
+    proxy.command(&["reload"]).success();
+    assert_eq!(status(&proxy, "/"), "200");
+
+    // Neither an accepted file nor an additional one takes the place of a list.
+    fs::write(&bans, "").unwrap();
+    edit(&format!("{new:?}"), &format!("[{new:?}, {bans:?}]\ndeny = ['127.0.0.2']\nbody = 'b'"));
+    wait::eventually("the edit applies", || proxy.curl("/", &[]).ends_with("\nb"));
+}
+
+#[test]
+fn new_contents_do_not_open_a_destination_that_waits_to_be_replaced() {
+    let directory = tempfile::tempdir().unwrap();
+    let office = directory.path().join("office");
+    fs::write(&office, "127.0.0.2").unwrap();
+    let list = "allow-file = 'DIR/office'";
+    let proxy = PlainProxy::start(directory.path(), &format!("to = 'respond:200'\n{list}"));
+    assert_eq!(proxy.reload(&format!("to = 'files:DIR/public'\n{list}")).code, Some(1));
+    assert_eq!(status(&proxy, "/"), "403");
+    replace(&office, "127.0.0.0/8");
+    assert_eq!(proxy.command(&["reload"]).code, Some(1));
+    assert_eq!(status(&proxy, "/"), "404");
+}
+
+#[test]
+fn a_kept_root_hides_the_password_file_of_the_previous_configuration() {
+    let directory = tempfile::tempdir().unwrap();
+    let other = "[[site]]\nhost = 'b'\nplain = 'serve'\nto = 'respond:200'\n";
+    let text = format!("to = 'files:DIR'\n{other}basic-auth = 'DIR/users'");
+    let proxy = PlainProxy::start(directory.path(), &text);
+    fs::write(directory.path().join("page"), "page").unwrap();
+    // The other site keeps its host, which would otherwise fall to the kept one.
+    for _ in 0..2 {
+        assert_eq!(proxy.reload(&format!("to = 'files:DIR/typo'\n{other}")).code, Some(1));
+        assert_eq!([status(&proxy, "/page"), status(&proxy, "/users")], ["200", "404"]);
+    }
+}
+
+#[test]
+fn a_file_that_serves_nobody_has_one_verdict_and_blocks_no_reload() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::create_dir(directory.path().join("empty")).unwrap();
+    fs::write(directory.path().join("office"), "# Nobody").unwrap();
+    let site = "to = 'respond:200'\nbasic-auth = 'DIR/users'";
+    let proxy = PlainProxy::start(directory.path(), site);
+    replace(&directory.path().join("users"), "");
+    for (text, cause, code) in [
+        (site, "has no users", 1),
+        ("to = 'respond:200'\nallow-file = 'DIR/office'", "has no networks", 1),
+        ("to = 'files:DIR/empty'", "is empty", 0),
+    ] {
+        for output in [proxy.reload(text), proxy.command(&["check"])] {
+            let is_named = format!("{output:?}").contains(cause);
+            assert!(output.code == Some(code) && is_named, "{output:?}");
+        }
+        proxy.command(&["check", "--for-reload"]).success();
+        let text = findings(&proxy);
+        assert!(text.contains(cause) && text.contains("critical") == (code == 1), "{text}");
+    }
+}
+
+#[test]
+fn a_rejected_include_is_reported_with_what_a_restart_would_drop() {
+    let directory = tempfile::tempdir().unwrap();
+    let proxy = PlainProxy::start(directory.path(), "to = 'respond:200'");
+    let route = "[[route]]\nsite = '*'\npath = '/admin'\nto = 'respond:403'";
+    fs::write(directory.path().join("admin.conf"), route).unwrap();
+    let main = fs::read_to_string(&proxy.file).unwrap();
+    for (pattern, code) in [("*.conf", 0), ("*.cnof", 1)] {
+        replace(&proxy.file, format!("include = '{pattern}'\n{main}"));
+        assert_eq!(proxy.command(&["reload"]).code, Some(code));
+    }
+    let text = findings(&proxy);
+    for part in ["*.cnof", "admin.conf", "their restrictions", "a restart would drop it"] {
+        assert!(text.contains(part), "{text}");
+    }
+}
+
+#[test]
 fn an_invalid_file_is_reported_with_its_effect_on_the_next_start() {
     let directory = tempfile::tempdir().unwrap();
     let proxy = PlainProxy::start(directory.path(), "to = 'respond:200'");
@@ -171,6 +274,56 @@ fn an_upgrade_fails_only_if_the_new_process_would_lack_more() {
         let text = readiness().stdout;
         text.contains("unusable-file") && !text.contains("upgrade-failed")
     });
+}
+
+#[test]
+fn an_upgrade_fails_while_an_edit_waits_for_a_directory() {
+    let stack = Stack::start();
+    let buffering = "\n[[route]]\nsite = 'localhost'\npath = '/b'\nto = 'http://127.0.0.1:1'\n\
+                     buffer-requests = true\n[limits]\nbuffer-dir = '/dev/null/buffers'";
+    let state = "\n[acme]\nstate-dir = '/dev/null/state'";
+    for (root, tables) in [("empty", ""), ("full", buffering), ("full", state)] {
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("empty")).unwrap();
+        fs::create_dir_all(directory.path().join("full/pages")).unwrap();
+        let to = |name: &str| format!("files:{}", directory.path().join(name).display());
+        let [admin] = hsm_e2e::address::free();
+        let mut proxy = ProxyProcess::start_with(&stack, directory.path(), &to("full"), |it, _| {
+            it.replace("[hsm]", &format!("admin-listen = '{admin}'\n[hsm]"))
+        });
+        let text = fs::read_to_string(&proxy.file).unwrap();
+        replace(&proxy.file, text.replace(&to("full"), &to(root)) + tables);
+        for arguments in [&["check", "--for-reload"][..], &["reload"]] {
+            let mut command = Command::new(binary("hsm-proxy"));
+            let output = run(command.args(arguments).arg("--config").arg(&proxy.file));
+            assert_eq!(output.code, Some(1), "{root} {tables}: {output:?}");
+        }
+        proxy.program().signal(Signal::USR2);
+        wait::eventually("the upgrade fails", || {
+            let url = format!("http://{admin}/readyz");
+            let mut curl = Command::new(hsm_e2e::tool::require("curl"));
+            run(curl.args(["--silent", &url])).stdout.contains("upgrade-failed")
+        });
+    }
+}
+
+#[test]
+fn files_that_were_emptied_in_place_do_not_block_an_upgrade() {
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let [root, users] = ["root", "users"].map(|name| directory.path().join(name));
+    fs::create_dir_all(root.join("pages")).unwrap();
+    fs::write(&users, USERS).unwrap();
+    let to = format!("files:{}", root.display());
+    let mut proxy = ProxyProcess::start_with(&stack, directory.path(), &to, |text, _| {
+        format!("{text}basic-auth = {users:?}\n")
+    });
+    replace(&users, "");
+    proxy.await_reload();
+    // This causes no reload.
+    fs::remove_dir(root.join("pages")).unwrap();
+    proxy.program().signal(Signal::USR2);
+    let _successor = Successor(Pid::from_raw(proxy.successor()).unwrap());
 }
 
 #[test]

@@ -24,6 +24,20 @@ const FILES: [&str; 11] = [
     "lb",
 ];
 
+/// The site with a wildcard, which gets [`GUARDED_HOST`] when an edit takes that from its own site.
+const WILDCARD_SITE: usize = 0;
+const GUARDED_HOST: &str = "admin.wild.test";
+
+/// The site that begins each round with a private destination behind [`Settings::widened`].
+const PRIVATE_SITE: usize = 1;
+
+/// The files whose contents an edit changes, each with a key of a [`Scope`] and its line.
+const WIDENED: [(&str, usize, &str); 3] = [
+    ("office", 3, "allow-file = '@office@'"),
+    ("admins", 2, "basic-auth = '@admins@'"),
+    ("bans", 4, "deny-file = '@bans@'"),
+];
+
 /// The alternatives for each group of keys. `@name@` is a path, and `{name}` an address.
 const DESTINATIONS: &[&str] = &[
     "to = 'respond:200'\nbody = 'fixed'",
@@ -72,6 +86,9 @@ pub(super) struct Settings {
     load_balancers: String,
     pub(super) is_include_mistyped: bool,
     pub(super) damaged: BTreeSet<&'static str>,
+    has_guarded_host: bool,
+    /// The file that admits more clients from the first edit on.
+    pub(super) widened: &'static str,
 }
 
 #[derive(Clone, Debug)]
@@ -84,15 +101,30 @@ pub(super) struct Site {
     /// The route `/admin`, which is in an included file.
     route: Option<Scope>,
     is_stream: bool,
+    has_wildcard: bool,
 }
 
 /// The lines for the destination, headers, password, `allow`, `deny` and other checks.
 type Scope = [String; 6];
 
 impl Settings {
-    pub(super) fn new(random: &mut Random) -> Self {
+    pub(super) fn new(random: &mut Random, round: usize) -> Self {
+        let mut sites: Vec<_> =
+            (0..SITES).map(|index| Site::new(random, index >= FIRST_STREAM)).collect();
+        let (widened, key, line) = WIDENED[round % WIDENED.len()];
+        for index in [WILDCARD_SITE, PRIVATE_SITE] {
+            sites[index].scope = Scope::default();
+            "to = 'http://{payroll}'".clone_into(&mut sites[index].scope[0]);
+            sites[index].clients.clear();
+        }
+        line.clone_into(&mut sites[PRIVATE_SITE].scope[key]);
+        sites[WILDCARD_SITE].has_wildcard = true;
+        // The certificate does not cover the wildcard.
+        sites[WILDCARD_SITE].cert.clear();
         Self {
-            sites: (0..SITES).map(|index| Site::new(random, index >= FIRST_STREAM)).collect(),
+            sites,
+            has_guarded_host: true,
+            widened,
             upstream: upstream(random),
             load_balancers: "accept-forwarded-file = '@lb@'".to_owned(),
             is_include_mistyped: false,
@@ -100,8 +132,16 @@ impl Settings {
         }
     }
 
-    pub(super) fn edit(&mut self, random: &mut Random) {
-        self.sites.iter_mut().for_each(|site| site.edit(random));
+    /// Makes the edit with the number `step` of a round.
+    pub(super) fn edit(&mut self, random: &mut Random, step: usize) {
+        for (index, site) in self.sites.iter_mut().enumerate() {
+            if step == 0 && matches!(index, WILDCARD_SITE | PRIVATE_SITE) {
+                "to = 'files:@public.typo@'".clone_into(&mut site.scope[0]);
+            } else {
+                site.edit(random);
+            }
+        }
+        self.has_guarded_host &= random.one_in(2);
         if random.one_in(2) {
             self.upstream = upstream(random);
         }
@@ -112,7 +152,8 @@ impl Settings {
             mistype(&mut self.load_balancers, random);
         }
         if random.one_in(2) {
-            self.damaged.insert(*random.pick(&FILES));
+            let name = *random.pick(&FILES);
+            self.damaged.extend((step > 0 || name != self.widened).then_some(name));
         }
         self.is_include_mistyped = random.one_in(10);
     }
@@ -124,6 +165,16 @@ impl Settings {
             text += &self.upstream;
         }
         text.contains(".typo") || self.damaged.iter().any(|it| text.contains(&format!("@{it}@")))
+    }
+
+    /// Whether a site names the widened file before and after an edit that changes a destination.
+    pub(super) fn moves_behind_widened_file(&self, earlier: &Self, index: usize) -> bool {
+        let [new, old] = [self, earlier].map(|it| &it.sites[index]);
+        let names_file = |site: &Site| {
+            let (site, route) = site.tables(index);
+            (site + &route).contains(&format!("@{}@", self.widened))
+        };
+        names_file(new) && names_file(old) && new.scope[0] != old.scope[0]
     }
 
     /// Replaces each mistyped `cert` by the certificate that the running proxy has for its hosts.
@@ -149,6 +200,9 @@ impl Settings {
             main += &site;
             included += &route;
         }
+        let guarded = if self.has_guarded_host { GUARDED_HOST } else { "other.test" };
+        writeln!(main, "[[site]]\nhost = ['www.wild.test', '{guarded}']").unwrap();
+        main += "plain = 'serve'\nto = 'respond:403'\n";
         [main, included]
     }
 }
@@ -164,6 +218,7 @@ impl Site {
             scope: [0, 1, 2, 3, 4, 5].map(|key| value(random, key, is_stream)),
             route: (!is_stream && random.one_in(2)).then(|| route(random)),
             is_stream,
+            has_wildcard: false,
         }
     }
 
@@ -178,11 +233,13 @@ impl Site {
                 _ => &mut self.scope,
             };
             match random.below(20) {
-                0 => self.has_alias = !self.has_alias,
+                0 if !self.has_wildcard => self.has_alias = !self.has_alias,
                 1 => self.listen = pick(random, LISTENERS),
                 2 => self.clients = pick(random, CLIENTS),
                 3 if !self.is_stream => self.route = random.one_in(2).then(|| route(random)),
-                4..=6 if self.cert.is_empty() => self.cert = "cert = '@cert.typo@'".to_owned(),
+                4..=6 if self.cert.is_empty() && !self.has_wildcard => {
+                    self.cert = "cert = '@cert.typo@'".to_owned()
+                }
                 choice => {
                     // Destinations and headers change more often than each restriction.
                     let key = if choice < 14 { choice % 2 } else { 2 + random.below(4) };
@@ -222,7 +279,12 @@ impl Site {
     fn tables(&self, index: usize) -> (String, String) {
         let Self { listen, cert, clients, .. } = self;
         let [name, alias] = hosts(index);
-        let hosts = if self.has_alias { vec![&name, &alias] } else { vec![&name] };
+        let mut hosts = vec![&*name];
+        if self.has_wildcard {
+            hosts.push("*.wild.test");
+        } else if self.has_alias {
+            hosts.push(&alias);
+        }
         let mut site = match self.is_stream {
             true => "[[stream]]\nlisten = ['{tls}']\n".to_owned(),
             false => format!("[[site]]\n{listen}\n"),
@@ -242,7 +304,8 @@ impl Site {
 
 /// Returns a site's name and its alias.
 pub(super) fn hosts(index: usize) -> [String; 2] {
-    ["site", "alias"].map(|name| format!("{name}{index}.example.org"))
+    let [name, alias] = ["site", "alias"].map(|name| format!("{name}{index}.example.org"));
+    [name, if index == WILDCARD_SITE { GUARDED_HOST.to_owned() } else { alias }]
 }
 
 fn pick(random: &mut Random, values: &[&str]) -> String {

@@ -1,5 +1,6 @@
 //! The files, servers and proxies of the generated test.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Write};
@@ -28,6 +29,8 @@ pub(super) struct World {
     directory: TempDir,
     /// The proper contents of each file.
     contents: BTreeMap<&'static str, String>,
+    /// The file that has other contents for now.
+    widened: RefCell<Option<(String, &'static str)>>,
     servers: Vec<(&'static str, SocketAddr)>,
     clients: Vec<Arc<ClientConfig>>,
 }
@@ -76,7 +79,8 @@ impl World {
         let secure = ["blue", "green"].map(|it| (it, start_server(it, Some(Arc::clone(&tls)))));
         let servers = [&plain[..], &secure].concat();
         let directory = tempfile::tempdir().unwrap();
-        let world = Self { testbed, directory, contents, servers, clients };
+        let world =
+            Self { testbed, directory, contents, widened: RefCell::default(), servers, clients };
         world.write_files(Files::AsIntended);
         world.repair_all();
         world
@@ -95,6 +99,10 @@ impl World {
                 fs::write(root.join("admin/index.html"), name).unwrap();
             }
             for (name, content) in &self.contents {
+                let content = match &*self.widened.borrow() {
+                    Some((widened, wider)) if widened == name => *wider,
+                    _ => content.as_str(),
+                };
                 replace(&self.path(files, &format!("{name}{suffix}")), content);
             }
         }
@@ -109,6 +117,24 @@ impl World {
         let path = |name: &str| self.path(Files::AsTheyAre, &format!("{name}.typo"));
         ROOTS.iter().for_each(|name| fs::remove_dir_all(path(name)).unwrap());
         self.contents.keys().for_each(|name| fs::remove_file(path(name)).unwrap());
+    }
+
+    /// Lets a file admit more clients, until [`Self::restore_widened`].
+    pub(super) fn widen(&self, name: &str) {
+        let content = match name {
+            "office" => "127.0.0.0/16",
+            "admins" => USERS,
+            _ => "# Nobody",
+        };
+        self.widened.replace(Some((name.to_owned(), content)));
+        replace(&self.path(Files::AsTheyAre, name), content);
+        self.write_files(Files::AsIntended);
+    }
+
+    pub(super) fn restore_widened(&self) {
+        self.widened.take();
+        self.write_files(Files::AsIntended);
+        self.repair_all();
     }
 
     pub(super) fn damage(&self, name: &str) {
@@ -135,7 +161,7 @@ impl<'a> Instance<'a> {
         self.directory.path().join(name)
     }
 
-    fn configure(&self, settings: &Settings) {
+    pub(super) fn configure(&self, settings: &Settings) {
         let mut settings = settings.clone();
         settings.is_include_mistyped &= self.files == Files::AsTheyAre;
         let Testbed { stack, certificate, .. } = &self.world.testbed;
