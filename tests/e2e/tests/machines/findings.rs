@@ -130,7 +130,7 @@ impl Operator<'_> {
             ("broken-chain", "reversed", "begins with a CA"),
             ("broken-chain", "any-usage", "not for TLS servers"),
             ("no-intermediates", "wrong-second", "\"CN=Lower\" was issued by"),
-            ("no-intermediates", "public-alone", "the issuer, \"CN=Lower\""),
+            ("no-intermediates", "public-alone", "the issuer \"CN=Lower\""),
             ("broken-chain", "sha1", "signed with SHA-1"),
             ("expired", "expired", "expired on"),
             ("expires-soon", "expires-soon", "certificate expires on"),
