@@ -14,6 +14,7 @@ mod buffering;
 mod client_stream;
 mod deadline;
 mod drive;
+pub(crate) mod eviction;
 mod exchange;
 mod hint_queue;
 mod http1;

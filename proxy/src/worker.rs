@@ -34,6 +34,7 @@ use crate::boxed::spawn_local;
 use crate::capacity::Capacity;
 use crate::challenges::Challenges;
 use crate::config::ListenerKind;
+use crate::forward::eviction::OpenConnections;
 use crate::forward::recorder::Recorder;
 use crate::forward::reload::{Settings, SettingsSource};
 use crate::forward::{Forwarder, NewConnection, Role};
@@ -57,6 +58,7 @@ use crate::wake_gate::WakeGate;
 
 use datagrams::QuicLoad;
 pub(crate) use drain::DrainRounds;
+pub(crate) use pressure::Scarce;
 
 /// How long the exit waits for blocking tasks. One on a file system that hangs may never end.
 pub(crate) const BLOCKING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -83,6 +85,8 @@ pub(crate) struct Shared {
     pub(crate) engine_status: Arc<StatusCollector>,
     /// Limits the number of connections.
     pub(crate) connections: Capacity,
+    /// Makes all workers close idle connections: the one that needs room may have none.
+    pub(crate) scarcity: watch::Sender<Scarce>,
     /// Limits the number of handshakes.
     pub(crate) fibers: Capacity,
     pub(crate) budget: Arc<SigningBudget>,
@@ -248,6 +252,8 @@ struct Worker {
     handshaker: Handshaker,
     current: RefCell<Current>,
     quic: QuicLoad,
+    connections: Rc<OpenConnections>,
+    max_descriptors: usize,
     shutdown: Shutdown,
     /// Drains new TCP connections. It is `shutdown`, except in the later rounds of a drain.
     drain_signal: RefCell<Shutdown>,
@@ -326,6 +332,10 @@ impl SettingsSource for Worker {
     fn are_connections_scarce(&self) -> bool {
         self.pressure() == Pressure::Shortage
     }
+
+    fn open_connections(&self) -> Rc<OpenConnections> {
+        Rc::clone(&self.connections)
+    }
 }
 
 impl Worker {
@@ -346,6 +356,8 @@ impl Worker {
             handshaker,
             current,
             quic: QuicLoad::default(),
+            connections: Rc::default(),
+            max_descriptors: pressure::max_descriptors(),
             shutdown,
             drain_signal,
             is_connected: Cell::new(false),
@@ -369,6 +381,11 @@ impl Worker {
             self.connect_engines(&current.serving.generation);
         }
         Rc::clone(&current.serving)
+    }
+
+    /// Returns this worker's part of a number for the process.
+    fn share(&self, total: usize) -> usize {
+        total.div_ceil(self.shared.engine_status.workers().max(1))
     }
 
     /// Returns the context for serving a connection that `serving` has accepted.
@@ -414,6 +431,7 @@ impl Worker {
             None => None,
         };
         let reload_task = spawn_local(Rc::clone(&self).follow_reloads());
+        let eviction_task = spawn_local(Rc::clone(&self).evict_idle_connections());
         let mut listening = HashMap::<SocketAddr, Vec<ListenerHandle>>::new();
         let mut udp_listeners = Vec::<(SocketAddr, ShutdownHandle)>::new();
         let mut accepting = JoinSet::new();
@@ -492,6 +510,7 @@ impl Worker {
             result.map_err(io::Error::other)?;
         }
         reload_task.abort();
+        eviction_task.abort();
         // Wait for the remaining connections.
         let drain = self.serving().generation.timeouts.drain;
         let has_finished = if has_rounds {

@@ -58,6 +58,10 @@ pub(super) struct Activity {
     closing: AtomicBool,
     /// Whether the proxy drains, so that the next HTTP/1 response is the last.
     draining: AtomicBool,
+    /// Whether the connection is idle, and must make room for a new client.
+    evicted: AtomicBool,
+    /// Until when an HTTP/3 client may read the large responses that it has acknowledged.
+    reading_until: AtomicU64,
     /// Whether a response from the proxy or an upstream looked like one of hyper's built-in error
     /// responses.
     ambiguous_response: AtomicBool,
@@ -129,6 +133,8 @@ impl Activity {
             unflushed: AtomicBool::new(false),
             closing: AtomicBool::new(false),
             draining: AtomicBool::new(false),
+            evicted: AtomicBool::new(false),
+            reading_until: AtomicU64::new(0),
             ambiguous_response: AtomicBool::new(false),
             violation: OnceLock::new(),
             raw_paths: OnceLock::new(),
@@ -311,6 +317,24 @@ impl Activity {
 
     pub(super) fn is_draining(&self) -> bool {
         self.draining.load(Relaxed)
+    }
+
+    pub(super) fn set_evicted(&self, is_evicted: bool) {
+        self.evicted.store(is_evicted, Relaxed);
+    }
+
+    pub(super) fn is_evicted(&self) -> bool {
+        self.evicted.load(Relaxed)
+    }
+
+    /// Records that closing the connection before `deadline` may discard a delivered response.
+    pub(super) fn extend_reading(&self, deadline: Instant) {
+        self.reading_until.fetch_max(self.timestamp_of(deadline), Relaxed);
+    }
+
+    /// Returns the latest of those deadlines, if there was any.
+    pub(super) fn reading_deadline(&self) -> Option<Instant> {
+        (self.reading_until.load(Relaxed) > 0).then(|| self.instant_of(&self.reading_until))
     }
 
     /// Records why the last request was rejected.

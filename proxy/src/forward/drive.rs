@@ -1,10 +1,11 @@
-//! Drives a client connection, and closes it on timeout, when a reload retires it, or when the
-//! proxy drains.
+//! Drives a client connection, and closes it on timeout, when a reload retires it, when new
+//! clients need its place, or when the proxy drains.
 
 use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::Client;
 use super::activity::Waiting;
+use super::eviction::evictable_since;
 use crate::config::Timeouts;
 use crate::pause;
 use crate::peers::connection::Protocol;
@@ -38,6 +40,9 @@ const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The same with a controller. Its proxies are replaced in turn, so no client waits for the exit.
 const CONTROLLED_DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long an evicted connection may take to close. Its client may be asleep.
+const EVICTION_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How long a connection may stay in each state.
 pub(super) struct ConnectionTimeouts {
@@ -97,6 +102,7 @@ enum Event<E> {
     Ended(Result<(), E>),
     Timer,
     Retired,
+    Evicted,
     Draining,
 }
 
@@ -208,10 +214,17 @@ where
     let mut drained = false;
     let mut drain_deadline = None;
     let gate = WakeGate::new().await;
+    let protocol = client.connection.protocol;
+    let _registration = client
+        .open_connections()
+        .map(|connections| connections.register(activity, protocol, Arc::clone(&gate).into()));
+    let mut is_evicting = false;
     loop {
         let event = {
             let mut rare = poll_fn(|cx| {
-                if timer.as_mut().poll(cx).is_ready() {
+                if !is_evicting && activity.is_evicted() {
+                    Poll::Ready(Event::Evicted)
+                } else if timer.as_mut().poll(cx).is_ready() {
                     Poll::Ready(Event::Timer)
                 } else if !closing && retired.as_mut().poll(cx).is_ready() {
                     Poll::Ready(Event::Retired)
@@ -229,8 +242,24 @@ where
         };
         match event {
             Event::Ended(result) => return Ok(result?),
+            // A request may have arrived since the connection was chosen.
+            Event::Evicted if evictable_since(activity, protocol, Instant::now()).is_none() => {
+                activity.set_evicted(false);
+            }
+            Event::Evicted => {
+                is_evicting = true;
+                closing = true;
+                close(connection.as_mut());
+                timer.as_mut().reset(Instant::now() + EVICTION_TIMEOUT);
+            }
             Event::Timer => {
                 let now = Instant::now();
+                if std::mem::take(&mut is_evicting) {
+                    if evictable_since(activity, protocol, now).is_some() {
+                        return Ok(());
+                    }
+                    activity.set_evicted(false);
+                }
                 let waiting = activity.waiting();
                 if drain_deadline.is_some_and(|deadline| deadline <= now) {
                     return Err(match waiting {
@@ -278,7 +307,7 @@ where
                 let now = Instant::now();
                 drain_deadline = now.checked_add(limits.drain);
                 let mut next = limits.idle_end(client, now);
-                if client.connection.protocol == Protocol::Http1 {
+                if protocol == Protocol::Http1 {
                     // A request may have arrived since the runtime last polled for I/O.
                     next = next.max(now + Duration::from_millis(1));
                 } else {

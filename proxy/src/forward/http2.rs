@@ -29,7 +29,7 @@ use bytes::Bytes;
 use h2::server::{Builder, Connection, Handshake};
 use tokio::io::AsyncWrite;
 
-use super::activity::PendingUpload;
+use super::activity::{Activity, PendingUpload};
 use super::drive::ServeError;
 use super::metered::{Metered, poll_first_bytes};
 use super::priority::SendOrder;
@@ -118,9 +118,10 @@ impl Http2 {
 
     /// Starts a graceful shutdown. The connection must be polled afterwards.
     pub(super) fn close(mut self: Pin<&mut Self>) {
-        self.closing = true;
-        if let State::Serving(serving) = &mut self.state {
-            serving.connection.graceful_shutdown();
+        let Self { client, state, closing, .. } = &mut *self;
+        *closing = true;
+        if let State::Serving(serving) = state {
+            go_away(&mut serving.connection, &client.activity);
         }
     }
 
@@ -143,7 +144,7 @@ impl Http2 {
 
     fn serve(&mut self, mut connection: Connection<SharedIo, Bytes>) {
         if self.closing {
-            connection.graceful_shutdown();
+            go_away(&mut connection, &self.client.activity);
         }
         let interval = self.client.forwarder.timeouts.idle / 2;
         let keep_alive =
@@ -239,6 +240,16 @@ impl Future for Http2 {
             Err(error) if polled.is_pending() => Poll::Ready(Err(error.into())),
             _ => polled,
         }
+    }
+}
+
+/// Sends `GOAWAY`. An evicted connection has no streams, and can't wait for the round trip of a
+/// ping. So it names the last stream at once, as nginx does, and the client repeats later ones.
+fn go_away(connection: &mut Connection<SharedIo, Bytes>, activity: &Activity) {
+    if activity.is_evicted() {
+        connection.abrupt_shutdown(h2::Reason::NO_ERROR);
+    } else {
+        connection.graceful_shutdown();
     }
 }
 

@@ -66,9 +66,6 @@ struct Shared {
     field_sections: FieldSectionBudget,
     /// One bit per type of unidirectional stream that the client may open only once.
     opened_stream_types: Cell<u8>,
-    /// Until when a drain waits for the client to read its large responses, if it has had any. It
-    /// may read those long after acknowledging them, and QUIC does not show when it has.
-    reading_deadline: Cell<Option<Instant>>,
     /// Why the proxy closed the connection.
     failure: OnceCell<Error>,
 }
@@ -85,7 +82,6 @@ impl NewConnection {
             guard: RefCell::new(StreamGuard::new(resets)),
             field_sections: FieldSectionBudget::default(),
             opened_stream_types: Cell::new(0),
-            reading_deadline: Cell::new(None),
             failure: OnceCell::new(),
         });
         let closing = Notify::new();
@@ -135,6 +131,7 @@ enum Phase {
 /// `closing` completes.
 async fn accept(shared: &Rc<Shared>, closing: &Notify, drain: &Shutdown) -> Result<(), Error> {
     let quic = &shared.quic;
+    let activity = &shared.client.activity;
     let mut control = control::open(shared).await.inspect_err(|error| shared.fail(error))?;
     let mut requests = JoinSet::new();
     let mut uni_streams = JoinSet::new();
@@ -150,7 +147,7 @@ async fn accept(shared: &Rc<Shared>, closing: &Notify, drain: &Shutdown) -> Resu
     let mut closed = pin!(closing.notified());
     let reading_time = READING_TIME.min(shared.client.forwarder.timeouts.drain / 2);
     // After a large response, only a drain closes before the client or the connection's timeouts.
-    while phase != Phase::Done || shared.reading_deadline.get().is_some() {
+    while phase != Phase::Done || activity.reading_deadline().is_some() {
         let next_phase = tokio::select! {
             biased;
             accepted = poll_fn(|cx| quic.poll_accept_bi(cx)) => {
@@ -197,11 +194,13 @@ async fn accept(shared: &Rc<Shared>, closing: &Notify, drain: &Shutdown) -> Resu
                 continue;
             }
             () = shared.await_reading(drain), if phase == Phase::Done => break,
-            () = closed.as_mut(), if phase == Phase::Open => Phase::FirstGoaway,
+            () = closed.as_mut(), if phase == Phase::Open => {
+                if activity.is_evicted() { Phase::FinalGoaway } else { Phase::FirstGoaway }
+            }
             () = pause.as_mut(), if phase == Phase::FirstGoaway
                 || (phase == Phase::FinalGoaway && requests.is_empty()) =>
             {
-                match shared.client.activity.idle_since() {
+                match activity.idle_since() {
                     _ if phase == Phase::FirstGoaway => Phase::FinalGoaway,
                     Some(since) if since.elapsed() < reading_time => {
                         pause.as_mut().reset(since + reading_time);
@@ -236,17 +235,18 @@ impl Shared {
         self.client.forwarder.limits.header_bytes
     }
 
-    /// Records that the client has acknowledged a large response of `len` bytes.
+    /// Records that the client has acknowledged a large response of `len` bytes. It may read that
+    /// long afterwards, and QUIC does not show when it has.
     fn record_large_response(&self, len: u64) {
         let time = Duration::from_secs(len / READING_RATE);
         let deadline = Instant::now() + time.min(self.client.forwarder.timeouts.drain / 2);
-        self.reading_deadline.update(|earlier| earlier.max(Some(deadline)));
+        self.client.activity.extend_reading(deadline);
     }
 
     /// Completes once the proxy drains, and the client has had time to read its large responses.
     async fn await_reading(&self, drain: &Shutdown) {
         drain.clone().requested().await;
-        if let Some(deadline) = self.reading_deadline.get() {
+        if let Some(deadline) = self.client.activity.reading_deadline() {
             sleep_until(deadline).await;
         }
     }

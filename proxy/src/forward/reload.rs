@@ -15,6 +15,7 @@ use http::{HeaderValue, Response, StatusCode};
 use tokio::sync::Mutex;
 use tokio::task::yield_now;
 
+use super::eviction::OpenConnections;
 use super::recorder::Recorder;
 use super::site_handle::SiteHandles;
 use super::{Client, Forwarder, Role};
@@ -48,6 +49,9 @@ pub(crate) trait SettingsSource {
 
     /// Whether slow clients must make room for others.
     fn are_connections_scarce(&self) -> bool;
+
+    /// Returns the connections among which idle ones make room for others.
+    fn open_connections(&self) -> Rc<OpenConnections>;
 }
 
 /// How a connection relates to the current configuration.
@@ -153,6 +157,10 @@ impl Client {
 
     pub(super) fn are_connections_scarce(&self) -> bool {
         self.reload_tracker.as_ref().is_some_and(|it| it.source.are_connections_scarce())
+    }
+
+    pub(super) fn open_connections(&self) -> Option<Rc<OpenConnections>> {
+        self.reload_tracker.as_ref().map(|it| it.source.open_connections())
     }
 
     /// Returns this connection's client for the latest settings that were applied to it.

@@ -305,6 +305,10 @@ impl SettingsSource for NoReloads {
         false
     }
 
+    fn open_connections(&self) -> Rc<super::eviction::OpenConnections> {
+        Rc::default()
+    }
+
     fn current(&self) -> Rc<Settings> {
         Rc::clone(&self.0)
     }

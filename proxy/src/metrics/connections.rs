@@ -23,6 +23,7 @@ pub(crate) struct Connections {
     accepted: AtomicU64,
     closed: AtomicU64,
     limited: AtomicU64,
+    evicted: AtomicU64,
     pub(crate) cuts: Counters<Cut, { Cut::ALL.len() }>,
 }
 
@@ -38,6 +39,11 @@ impl Connections {
     /// Counts a connection that found `limits.connections` reached.
     pub(crate) fn limited(&self) {
         self.limited.fetch_add(1, Relaxed);
+    }
+
+    /// Counts idle connections that are closed for new clients.
+    pub(crate) fn evicted(&self, count: usize) {
+        self.evicted.fetch_add(count as u64, Relaxed);
     }
 
     /// Returns the number of open connections.
@@ -57,6 +63,11 @@ impl Collector for Connections {
             "Client connections that found limits.connections reached.",
         )
         .value(self.limited.load(Relaxed));
+        page.counter(
+            "hsm_proxy_connections_evicted_total",
+            "Idle client connections closed because connections or descriptors were scarce.",
+        )
+        .value(self.evicted.load(Relaxed));
         let family = page.counter(
             "hsm_proxy_cut_transfers_total",
             "Client connections and streams that timed out during a transfer.",

@@ -34,6 +34,8 @@ labels! {
         NoStack = "no-stack",
         /// A stream's `allow` or `deny` refused the client.
         Denied = "denied",
+        /// The connection closed before its first byte of TLS, which is no failure.
+        Empty = "empty",
     }
 }
 

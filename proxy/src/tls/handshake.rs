@@ -173,6 +173,7 @@ impl Handshaker {
                     Some(handshake_io) if matches!(error, HandshakeError::Tls(_)) => {
                         Box::pin(reject_client(handshake_io, error)).await
                     }
+                    Some(handshake_io) if handshake_io.is_unused() => HandshakeError::Empty,
                     _ => error,
                 });
             }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::backlog::{Backlog, Batches, Resize, Totals};
 use super::client::ListenerInfo;
-use super::{CloseSignal, Worker, listener};
+use super::{CloseSignal, Scarce, Worker, listener};
 use crate::config::ListenerKind;
 use crate::metrics::Shortage;
 use crate::shutdown::Shutdown;
@@ -76,6 +76,8 @@ impl Worker {
                         }
                     };
                     let Some(permit) = permit else { return };
+                    self.check_connections();
+                    self.check_descriptors(&stream);
                     self.spawn(stream, remote, &listener_info, permit, &drain_guard);
                     total_accepted += 1;
                     if batches.count() {
@@ -94,6 +96,7 @@ impl Worker {
                             LimitNOFILE?");
                     }
                     self.shared.metrics.shortages.record(Shortage::Descriptors);
+                    self.shared.scarcity.send_replace(Scarce::Descriptors);
                     self.resize(&listener, backlog.on_empty());
                     sleep(ACCEPT_BACKOFF).await;
                 }
@@ -143,7 +146,7 @@ impl Worker {
     }
 
     /// Waits for a permit under `limits.connections`.
-    async fn await_permit(&self) -> Option<OwnedSemaphorePermit> {
+    pub(super) async fn await_permit(&self) -> Option<OwnedSemaphorePermit> {
         if let Some(suppressed) = self.shared.log_throttles.connection_limit.admit() {
             let limit = self.serving().generation.limits.connections;
             tracing::warn!(
@@ -155,7 +158,10 @@ impl Worker {
         let metrics = &self.shared.metrics;
         metrics.connections.limited();
         let permit = self.shared.connections.acquire();
-        metrics.shortages.during(Shortage::Connections, permit).await.ok()
+        tokio::select! {
+            permit = metrics.shortages.during(Shortage::Connections, permit) => permit.ok(),
+            never = self.keep_checking_connections() => match never {},
+        }
     }
 }
 

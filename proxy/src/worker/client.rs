@@ -320,12 +320,10 @@ impl Worker {
         endpoints: Endpoints,
         error: &HandshakeError,
     ) {
-        serving.settings.recorder.handshake(&handshake_record(
-            info,
-            accepted,
-            endpoints,
-            Err(error),
-        ));
+        if !matches!(error, HandshakeError::Empty) {
+            let record = handshake_record(info, accepted, endpoints, Err(error));
+            serving.settings.recorder.handshake(&record);
+        }
         self.handshake_failed(endpoints.client, info.sni.as_deref(), error);
     }
 
@@ -340,7 +338,7 @@ impl Worker {
         info: &mut HandshakeInfo,
     ) -> Result<AfterHello, HandshakeError> {
         // rustls's buffers are allocated only once there is data for them.
-        stream.readable().await.map_err(HandshakeError::Disconnected)?;
+        stream.readable().await.map_err(|_| HandshakeError::Empty)?;
         timer.on_first_bytes();
         let sites = generation.sites.on(origin.listener);
         if sites.streams().iter().any(|site| site.is_postgresql()) {
@@ -384,7 +382,9 @@ impl Worker {
 
     fn handshake_failed(&self, client: SocketAddr, sni: Option<&str>, error: &HandshakeError) {
         self.shared.metrics.handshakes.count(HandshakeResult::from(error));
-        self.shared.log_throttles.handshakes.failed(client, sni, error);
+        if !matches!(error, HandshakeError::Empty) {
+            self.shared.log_throttles.handshakes.failed(client, sni, error);
+        }
     }
 
     /// Serves a client without TLS, or whose TLS a load balancer has terminated.

@@ -40,6 +40,9 @@ const FAILURE_RATE: (u64, Duration) = (20, Duration::from_millis(100));
 /// The maximum time that a closed connection keeps sending `CONNECTION_CLOSE`.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long a client waits for an idle connection to be closed. After a refusal, it uses TCP.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The maximum number of reads that empty the kernel's queue when a socket stops accepting clients.
 const MAX_FINAL_READS: usize = 256;
 
@@ -80,7 +83,8 @@ struct Admitted {
     attempt: Attempt,
     tls: QuicTls,
     serving: Rc<WorkerGeneration>,
-    permit: OwnedSemaphorePermit,
+    /// `None` if `limits.connections` is reached.
+    permit: Option<OwnedSemaphorePermit>,
     /// `None` until the address is validated, because anyone could exhaust the limits of a spoofed
     /// address.
     guard: Option<Option<ConnectionGuard>>,
@@ -143,11 +147,6 @@ impl Worker {
         }
     }
 
-    /// Returns this worker's part of a limit for the process.
-    fn share(&self, total: usize) -> usize {
-        total.div_ceil(self.shared.engine_status.workers().max(1))
-    }
-
     /// Sends a Retry, refuses the attempt, or admits it and counts its handshake.
     fn admit_quic(
         &self,
@@ -163,22 +162,20 @@ impl Worker {
             load.force_retry_until.get().is_some_and(|until| Instant::now() < until);
         // Unvalidated clients, which may be spoofed, get at most half of the handshakes.
         let max_unvalidated = self.share(limits.quic_retry_above).min(max / 2);
-        if !attempt.is_validated() && (is_retry_forced || in_progress >= max_unvalidated) {
+        let permit = self.shared.connections.try_acquire().ok();
+        // No connection is closed for a client that may be spoofed.
+        let must_validate = is_retry_forced || in_progress >= max_unvalidated || permit.is_none();
+        if must_validate && !attempt.is_validated() {
             attempt.retry();
             return None;
         }
-        let metrics = &self.shared.metrics;
-        let permit = self.shared.connections.try_acquire().ok();
-        if permit.is_none() {
-            metrics.connections.limited();
-            metrics.shortages.record(Shortage::Connections);
-        } else if in_progress >= max {
-            metrics.shortages.record(Shortage::QuicHandshakes);
+        if in_progress >= max {
+            self.shared.metrics.shortages.record(Shortage::QuicHandshakes);
+            attempt.refuse();
+            return None;
         }
-        let permit = permit.filter(|_| in_progress < max);
-        let guard = permit.as_ref().filter(|_| attempt.is_validated());
-        let guard = guard.map(|_| self.admit(&serving, attempt.remote())).transpose();
-        let (Some(permit), Ok(guard)) = (permit, guard) else {
+        let guard = attempt.is_validated().then(|| self.admit(&serving, attempt.remote()));
+        let Ok(guard) = guard.transpose() else {
             attempt.refuse();
             return None;
         };
@@ -196,6 +193,13 @@ impl Worker {
     ) {
         let Admitted { attempt, tls, serving, permit, guard } = admitted;
         let handshaking = Handshaking(&self.quic);
+        let permit = match permit {
+            Some(permit) => permit,
+            None => match Box::pin(timeout(PERMIT_TIMEOUT, self.await_permit())).await {
+                Ok(Some(permit)) => permit,
+                Ok(None) | Err(_) => return attempt.refuse(),
+            },
+        };
         let _open = OpenConnection::new(&self.shared.metrics, permit);
         let established =
             boxed::pin_with(|| self.establish_quic(attempt, tls, listener, &serving)).await;
@@ -209,6 +213,7 @@ impl Worker {
         let Ok(guard) = guard.map_or_else(|| self.admit(&serving, connection.remote), Ok) else {
             return self.quic.force_retry();
         };
+        self.check_connections();
         let new = NewConnection {
             shutdown: stop,
             ..self.new_connection(&serving, Role::Forward, connection)

@@ -76,9 +76,17 @@ fn failed_handshakes_are_logged_with_client_sni_and_category() {
     assert!(line.contains("category=\"not-tls\""), "{line}");
 
     let silent = TcpStream::connect(proxy.address()).unwrap();
-    let from = silent.local_addr().unwrap();
+    let health_check = silent.local_addr().unwrap();
     drop(silent);
+    proxy.wait_for_metric("hsm_proxy_handshakes_total{result=\"empty\"} 1\n");
+
+    let mut gone = TcpStream::connect(proxy.address()).unwrap();
+    let from = gone.local_addr().unwrap();
+    gone.write_all(&[0x16]).unwrap();
+    drop(gone);
     assert!(line_about(from).contains("category=\"client-gone\""));
+    let log = String::from_utf8(LOG.lock().unwrap().clone()).unwrap();
+    assert!(!log.contains(&format!("client={health_check} ")), "{log}");
 }
 
 #[test]

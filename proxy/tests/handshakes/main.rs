@@ -21,6 +21,7 @@ mod flow_control;
 mod http2;
 mod http2_attacks;
 mod http3;
+mod idle_connections;
 mod metrics;
 mod model;
 mod no_content;

@@ -143,3 +143,12 @@ fn a_load_balancer_that_has_terminated_tls_satisfies_a_routes_redirect() {
         assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
     }
 }
+
+#[test]
+fn a_health_check_is_no_failed_handshake() {
+    let proxy = TestProxy::start(behind_a_load_balancer(), Signing::Immediate);
+    for sent in [&[], LOCAL, &v1_header("192.0.2.1")] {
+        drop(connect_with_prefix(proxy.address(), sent));
+    }
+    proxy.wait_for_metric("hsm_proxy_handshakes_total{result=\"empty\"} 3\n");
+}

@@ -167,7 +167,7 @@ fn difference(
         connections,
         full,
         resumed,
-        failed: handshakes.iter().sum::<u64>() - full - resumed,
+        failed: handshakes.iter().sum::<u64>() - full - resumed - count_of(HandshakeResult::Empty),
         no_signature: count_of(HandshakeResult::NoSignature),
         requests: now.requests.0.saturating_sub(last.requests.0),
         errors: now.requests.1.saturating_sub(last.requests.1),

@@ -26,6 +26,9 @@ pub(crate) enum HandshakeError {
     /// The client disconnected, or the network failed.
     #[error("the client disconnected: {0}")]
     Disconnected(io::Error),
+    /// The connection closed before its first byte of TLS, as that of a health check does.
+    #[error("the client disconnected without sending any TLS")]
+    Empty,
     /// The PROXY protocol header is missing or invalid.
     #[error("{0}")]
     ProxyHeader(HeaderError),
@@ -127,7 +130,7 @@ impl From<Expired> for HandshakeError {
 impl From<HeaderError> for HandshakeError {
     fn from(error: HeaderError) -> Self {
         match error {
-            HeaderError::Disconnected(error) => Self::Disconnected(error),
+            HeaderError::Disconnected(_) => Self::Empty,
             error => Self::ProxyHeader(error),
         }
     }
@@ -136,7 +139,7 @@ impl From<HeaderError> for HandshakeError {
 impl From<PreambleError> for HandshakeError {
     fn from(error: PreambleError) -> Self {
         match error {
-            PreambleError::Disconnected(error) => Self::Disconnected(error),
+            PreambleError::Disconnected(_) => Self::Empty,
             error => Self::Postgres(error),
         }
     }
@@ -155,7 +158,7 @@ impl HandshakeError {
     pub(crate) fn category(&self) -> Category {
         match self {
             Self::TimedOut | Self::Evicted => Category::TimedOut,
-            Self::Disconnected(_) => Category::ClientGone,
+            Self::Disconnected(_) | Self::Empty => Category::ClientGone,
             Self::ProxyHeader(_) => Category::ProxyHeader,
             Self::NoName => Category::NoSni,
             Self::UnknownName => Category::UnknownSite,
@@ -179,6 +182,7 @@ impl From<&HandshakeError> for HandshakeResult {
         match error {
             HandshakeError::TimedOut | HandshakeError::Evicted => Self::TimedOut,
             HandshakeError::Disconnected(_) => Self::ClientGone,
+            HandshakeError::Empty => Self::Empty,
             HandshakeError::ProxyHeader(_) => Self::ProxyHeader,
             HandshakeError::NoName | HandshakeError::UnknownName => Self::UnknownSite,
             HandshakeError::NoCertificate | HandshakeError::Lookup(_) => Self::NoCertificate,

@@ -89,6 +89,11 @@ impl<IO> HandshakeIo<IO> {
         self.alert.take()
     }
 
+    /// Whether no byte of a ClientHello has been read.
+    pub(super) fn is_unused(&self) -> bool {
+        self.phase == Phase::Hello && self.buffer.is_empty()
+    }
+
     /// Takes the bytes read so far, and stops recording. Empty if they exceeded [`MAX_RECORDED`].
     pub(super) fn take_first_bytes(&mut self) -> Vec<u8> {
         let first = std::mem::take(&mut self.buffer);

@@ -1,0 +1,100 @@
+//! Closes the connections that have been idle longest, so that new clients can be admitted.
+//!
+//! nginx keeps its idle connections in a queue. Here they are searched for, so that a request costs
+//! nothing unless there is a shortage.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::activity::{Activity, Waiting};
+use crate::peers::connection::Protocol;
+
+/// A client that has just had a response is likely to send its next request, which HTTP/1 would
+/// lose. New clients wait at most this long for an idle connection.
+const MIN_IDLE_TIME: Duration = Duration::from_millis(500);
+
+/// The HTTP connections of one worker.
+#[derive(Default)]
+pub(crate) struct OpenConnections(RefCell<HashMap<*const Activity, Entry>>);
+
+struct Entry {
+    activity: Arc<Activity>,
+    protocol: Protocol,
+    waker: Waker,
+}
+
+/// Guard that keeps a connection in [`OpenConnections`].
+pub(super) struct Registration {
+    connections: Rc<OpenConnections>,
+    key: *const Activity,
+}
+
+impl OpenConnections {
+    /// Adds a connection. `waker` is woken once its activity is marked as evicted.
+    pub(super) fn register(
+        self: &Rc<Self>,
+        activity: &Arc<Activity>,
+        protocol: Protocol,
+        waker: Waker,
+    ) -> Registration {
+        let key = Arc::as_ptr(activity);
+        self.0.borrow_mut().insert(key, Entry { activity: Arc::clone(activity), protocol, waker });
+        Registration { connections: Rc::clone(self), key }
+    }
+
+    /// Evicts idle connections until `wanted` are closing. Returns the number of new evictions.
+    pub(crate) fn evict(&self, wanted: usize) -> usize {
+        let entries = self.0.borrow();
+        let now = Instant::now();
+        let mut closing = 0;
+        let mut idle = Vec::new();
+        for entry in entries.values() {
+            if entry.activity.is_evicted() {
+                closing += 1;
+            } else if let Some(since) = evictable_since(&entry.activity, entry.protocol, now) {
+                idle.push((since, entry));
+            }
+        }
+        let count = wanted.saturating_sub(closing);
+        if count < idle.len() {
+            idle.select_nth_unstable_by_key(count, |(since, _)| *since);
+            idle.truncate(count);
+        }
+        for (_, entry) in &idle {
+            entry.activity.set_evicted(true);
+            entry.waker.wake_by_ref();
+        }
+        idle.len()
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.connections.0.borrow_mut().remove(&self.key);
+    }
+}
+
+/// Returns since when a connection has been idle, if that is long enough to evict it.
+pub(super) fn evictable_since(
+    activity: &Activity,
+    protocol: Protocol,
+    now: Instant,
+) -> Option<Instant> {
+    // This is cheap, whereas `waiting` may ask the kernel what was delivered.
+    let last_response = activity.idle_since()?;
+    if now - last_response < MIN_IDLE_TIME || activity.reading_deadline() > Some(now) {
+        return None;
+    }
+    match activity.waiting() {
+        Waiting::NextRequest(since) if now - since >= MIN_IDLE_TIME => Some(since),
+        // These bytes were no request, and pings must not keep a connection open.
+        Waiting::Head(_) if protocol != Protocol::Http1 => Some(last_response),
+        _ => None,
+    }
+}
