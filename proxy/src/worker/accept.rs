@@ -13,7 +13,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep};
 
-use super::backlog::{Backlog, Batches, Resize, Totals};
+use super::backlog::{Backlog, Batches, PERIOD, Resize, Totals};
 use super::client::ListenerInfo;
 use super::{CloseSignal, Scarce, Worker, listener};
 use crate::config::ListenerKind;
@@ -44,15 +44,16 @@ impl Worker {
         // The socket may come from a process that was killed while its queue was short.
         self.resize(&listener, Some(Resize::Grow(listener::BACKLOG)));
         let mut batches = Batches::new();
-        let mut backlog = Backlog::new();
+        let mut backlog = Backlog::new(Instant::now());
         let mut total_accepted = 0;
         loop {
+            let is_short = backlog.is_short();
             let mut accept = pin!(listener::accept(&listener));
             let next = poll_fn(|cx| {
                 let polled = accept.as_mut().poll(cx);
                 if polled.is_pending() {
                     batches.on_empty();
-                    self.resize(&listener, backlog.on_empty());
+                    backlog.on_empty();
                 }
                 polled
             });
@@ -60,10 +61,15 @@ impl Worker {
                 biased;
                 () = stop.requested() => {
                     // Another process may continue to use the socket.
-                    self.resize(&listener, backlog.on_empty());
+                    self.resize(&listener, backlog.restore());
                     return self.accept_queued(&listener, &listener_info, &drain_guard);
                 }
                 accepted = next => accepted,
+                // The timer is created only if this branch is polled.
+                () = async { sleep(PERIOD).await }, if is_short => {
+                    self.resize(&listener, backlog.restore());
+                    continue;
+                }
             };
             match accepted {
                 Ok((stream, remote)) => {
@@ -71,7 +77,7 @@ impl Worker {
                         Ok(permit) => Some(permit),
                         Err(_) => {
                             // The clients wait for a connection, and not for this worker.
-                            self.resize(&listener, backlog.on_empty());
+                            self.resize(&listener, backlog.restore());
                             cancel_on(stop.requested(), self.await_permit()).await
                         }
                     };
@@ -80,12 +86,13 @@ impl Worker {
                     self.check_descriptors(&stream);
                     self.spawn(stream, remote, &listener_info, permit, &drain_guard);
                     total_accepted += 1;
-                    if batches.count() {
-                        let totals = Totals {
-                            accepted: total_accepted,
-                            departed: listener_info.departures.get(),
-                        };
-                        self.resize(&listener, backlog.on_full_batch(totals, Instant::now()));
+                    let is_batch_full = batches.count();
+                    if is_batch_full || is_short {
+                        let departed = listener_info.departures.get();
+                        let totals = Totals { accepted: total_accepted, departed };
+                        self.resize(&listener, backlog.update(totals, Instant::now()));
+                    }
+                    if is_batch_full {
                         batches.next_turn().await;
                     }
                 }
@@ -97,7 +104,7 @@ impl Worker {
                     }
                     self.shared.metrics.shortages.record(Shortage::Descriptors);
                     self.shared.scarcity.send_replace(Scarce::Descriptors);
-                    self.resize(&listener, backlog.on_empty());
+                    self.resize(&listener, backlog.restore());
                     sleep(ACCEPT_BACKOFF).await;
                 }
                 // The client has disconnected before it was accepted, which does not affect other

@@ -9,6 +9,9 @@ use tokio::time::Instant;
 
 use super::listener::BACKLOG;
 
+#[cfg(test)]
+mod simulation;
+
 /// How many connections are accepted in one turn of the event loop. Their handshakes make the next
 /// turns longer, so a worker accepts as fast as it serves. If only the engines are behind, the
 /// turns stay short, and the worker accepts everything.
@@ -19,11 +22,15 @@ const MAX_BATCH: u32 = 64;
 /// can't starve new ones. It is several times the cost of a handshake, or batches would only grow.
 const CPU_TIME_PER_CONNECTION: Duration = Duration::from_millis(2);
 
-/// How long the kernel's queue must stand before its length is changed.
-const PERIOD: Duration = Duration::from_secs(1);
+/// How often the length of the kernel's queue is adjusted.
+pub(super) const PERIOD: Duration = Duration::from_secs(1);
 
-/// The queue is too long if one of so many accepted clients leaves during its handshake.
+/// A period is lossy if one of so many accepted clients leaves during its handshake.
 const MAX_ACCEPTED_PER_DEPARTURE: u64 = 10;
+
+/// The consecutive lossy periods that shorten the queue. Clients also leave for a while at the end
+/// of a burst, and after a short queue has cost them time. Neither is an overload.
+const MIN_LOSSY_PERIODS: u32 = 3;
 
 /// The wait in a shortened queue. A client whose SYN was dropped sends it again each second, so it
 /// may enter the queue with only a second of its timeout left.
@@ -44,15 +51,10 @@ pub(super) struct Batches {
 /// If they leave instead, the worker would only meet clients that are about to leave.
 pub(super) struct Backlog {
     length: u32,
-    state: State,
-}
-
-#[derive(Clone, Copy)]
-enum State {
-    /// The worker has emptied the queue.
-    KeepingUp,
-    /// The queue has not been empty since the start of this period.
-    Behind { since: Instant, totals: Totals },
+    /// The start of the current period, and the totals at that time.
+    period: (Instant, Totals),
+    was_empty: bool,
+    lossy_periods: u32,
 }
 
 /// The connections that a worker has accepted on one socket.
@@ -99,32 +101,50 @@ impl Batches {
 }
 
 impl Backlog {
-    pub(super) fn new() -> Self {
-        Self { length: BACKLOG, state: State::KeepingUp }
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            length: BACKLOG,
+            period: (now, Totals::default()),
+            was_empty: true,
+            lossy_periods: 0,
+        }
     }
 
-    /// Records that the queue is empty.
-    pub(super) fn on_empty(&mut self) -> Option<Resize> {
-        self.state = State::KeepingUp;
+    pub(super) fn is_short(&self) -> bool {
+        self.length < BACKLOG
+    }
+
+    /// Records that the queue is empty. That does not end an overload: a throttled worker empties
+    /// a short queue in one burst, and refilling it takes a round trip.
+    pub(super) fn on_empty(&mut self) {
+        self.was_empty = true;
+    }
+
+    /// Restores the whole length, because clients no longer wait for this worker's CPU time.
+    pub(super) fn restore(&mut self) -> Option<Resize> {
+        self.on_empty();
         self.grow_to(BACKLOG)
     }
 
-    /// Records that a batch has not emptied the queue.
-    pub(super) fn on_full_batch(&mut self, totals: Totals, now: Instant) -> Option<Resize> {
-        let State::Behind { since, totals: earlier } = self.state else {
-            self.state = State::Behind { since: now, totals };
-            return None;
-        };
+    /// Adjusts the length if a period has passed.
+    pub(super) fn update(&mut self, totals: Totals, now: Instant) -> Option<Resize> {
+        let (since, earlier) = self.period;
         let period = now - since;
         if period < PERIOD {
             return None;
         }
-        self.state = State::Behind { since: now, totals };
+        self.period = (now, totals);
+        let was_empty = std::mem::take(&mut self.was_empty);
         let accepted = totals.accepted - earlier.accepted;
         let departed = totals.departed - earlier.departed;
-        if departed * MAX_ACCEPTED_PER_DEPARTURE < accepted {
+        if was_empty || departed * MAX_ACCEPTED_PER_DEPARTURE < accepted {
+            self.lossy_periods = 0;
             // Only a longer queue can show whether the clients have become patient.
-            return self.grow_to(self.length + self.length / 2);
+            return self.grow_to(2 * self.length);
+        }
+        self.lossy_periods += 1;
+        if self.lossy_periods < MIN_LOSSY_PERIODS {
+            return None;
         }
         let served = accepted.saturating_sub(departed);
         let length = served as f32 * SHORT_WAIT.div_duration_f32(period);
@@ -158,9 +178,9 @@ mod tests {
 
     impl Worker {
         fn new() -> Self {
-            let mut worker =
-                Self { backlog: Backlog::new(), totals: Totals::default(), now: Instant::now() };
-            assert_eq!(worker.backlog.on_full_batch(worker.totals, worker.now), None);
+            let now = Instant::now();
+            let mut worker = Self { backlog: Backlog::new(now), totals: Totals::default(), now };
+            assert_eq!(worker.accept_for(PERIOD, 8, 0), None);
             worker
         }
 
@@ -168,7 +188,7 @@ mod tests {
             self.totals.accepted += served + departed;
             self.totals.departed += departed;
             self.now += time;
-            self.backlog.on_full_batch(self.totals, self.now)
+            self.backlog.update(self.totals, self.now)
         }
     }
 
@@ -178,28 +198,35 @@ mod tests {
         for _ in 0..100 {
             assert_eq!(worker.accept_for(PERIOD, 500, 20), None);
         }
-        assert_eq!(worker.backlog.on_empty(), None);
+        assert!(!worker.backlog.is_short());
     }
 
     #[test]
     fn a_burst_of_scanners_does_not_shorten_the_queue() {
         let mut worker = Worker::new();
-        assert_eq!(worker.accept_for(PERIOD / 2, 0, 4000), None);
-        assert_eq!(worker.backlog.on_empty(), None);
-        assert_eq!(worker.accept_for(PERIOD * 10, 100, 0), None);
+        for _ in 0..10 {
+            assert_eq!(worker.accept_for(PERIOD / 2, 0, 4000), None);
+            worker.backlog.on_empty();
+        }
         assert_eq!(worker.accept_for(PERIOD, 500, 0), None);
     }
 
     #[test]
     fn the_queue_is_short_only_while_clients_leave() {
         let mut worker = Worker::new();
-        assert_eq!(worker.accept_for(PERIOD, 0, 900), Some(Resize::Shrink(MIN_LENGTH)));
+        for expected in [None, None, Some(Resize::Shrink(MIN_LENGTH))] {
+            assert_eq!(worker.accept_for(PERIOD, 0, 900), expected);
+        }
         assert_eq!(worker.accept_for(PERIOD, 500, 200), Some(Resize::Shrink(200)));
         let growth: Vec<_> = std::iter::from_fn(|| worker.accept_for(PERIOD, 500, 0)).collect();
-        assert_eq!(growth.len(), 8);
+        assert_eq!(growth.len(), 5);
         assert_eq!(growth.last(), Some(&Resize::Grow(BACKLOG)));
 
-        assert_eq!(worker.accept_for(PERIOD, 500, 200), Some(Resize::Shrink(200)));
-        assert_eq!(worker.backlog.on_empty(), Some(Resize::Grow(BACKLOG)));
+        for expected in [None, None, Some(Resize::Shrink(200))] {
+            assert_eq!(worker.accept_for(PERIOD, 500, 200), expected);
+        }
+        worker.backlog.on_empty();
+        assert_eq!(worker.accept_for(PERIOD, 0, 0), Some(Resize::Grow(400)));
+        assert_eq!(worker.backlog.restore(), Some(Resize::Grow(BACKLOG)));
     }
 }
