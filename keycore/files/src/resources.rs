@@ -45,7 +45,7 @@ impl Resources {
         let size = |it: Option<u64>| it.and_then(|it| it.try_into().ok()).unwrap_or(usize::MAX);
         let system = rustix::system::sysinfo();
         let installed = (system.totalram as usize).saturating_mul(system.mem_unit as usize);
-        // Above `memory.high`, which is systemd's `MemoryHigh=`, the kernel all but stops a process.
+        // Above `memory.high`, which is systemd's `MemoryHigh=`, the kernel throttles a process.
         let limits = ["memory.max", "memory.high", "memory.limit_in_bytes"].map(limit);
         let memory = limits.into_iter().fold(installed, usize::min);
         let user_tasks = getrlimit(Resource::Nproc).current.filter(|_| !getuid().is_root());

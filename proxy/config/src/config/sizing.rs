@@ -73,8 +73,8 @@ impl Config {
         shortages
     }
 
-    /// Raises the limits that workers divide among themselves, and lowers `buffer-memory` to fit the
-    /// memory, unless the source `text` sets them.
+    /// Raises the limits that workers divide among themselves, and lowers `buffer-memory` to fit
+    /// the memory, unless the source `text` sets them.
     #[doc(hidden)]
     pub fn fit_limits(&mut self, text: &str, resources: Resources) {
         let workers = self.workers(resources);
