@@ -57,6 +57,9 @@ const READING_TIME: Duration = Duration::from_secs(5);
 /// The bytes per second at which a drain lets a client read a large response, like a small video.
 const READING_RATE: u64 = 64 * 1024;
 
+const TOO_MUCH_UNREAD: Error =
+    Error::Connection(Code::ExcessiveLoad, "no memory is left for the connection's unread data");
+
 /// State shared by the tasks of one connection.
 struct Shared {
     client: Rc<Client>,
@@ -96,6 +99,10 @@ impl NewConnection {
                 return Poll::Ready(result);
             }
             let _ = shared.quic.poll_packets(cx);
+            if shared.quic.poll_refused(cx).is_ready() {
+                shared.fail(&TOO_MUCH_UNREAD);
+                return Poll::Ready(Err(TOO_MUCH_UNREAD));
+            }
             if shared.order.needs_turn(cx)
                 && let Some(window) = shared.quic.window_if_drained()
             {

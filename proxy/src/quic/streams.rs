@@ -50,11 +50,18 @@ impl Connection {
         if transport.connection.is_drained() { Poll::Ready(()) } else { Poll::Pending }
     }
 
+    /// Counts the unread data that belongs to no upload. Ready if the [cap](Charge) has no room for
+    /// it, and the connection must be closed. Call it after [`Self::poll_packets`].
+    pub(crate) fn poll_refused(&self, cx: &Context<'_>) -> Poll<()> {
+        self.0.borrow_mut().unread.poll_refused(cx)
+    }
+
     /// Waits until late packets of a closed connection are no longer expected (RFC 9000, section
     /// 10.2). If the client has closed it, they need no answer, so only the ids are kept.
     pub(crate) async fn linger(self) {
         let draining = self.0.borrow_mut().take_ids_if_draining();
         let Some((_registration, until)) = draining else {
+            self.0.borrow_mut().discard_unread();
             return poll_fn(|cx| self.poll_packets(cx)).await;
         };
         drop(self);
@@ -128,7 +135,9 @@ impl Connection {
 
     fn poll_accept(&self, dir: Dir, cx: &Context<'_>) -> Poll<Result<StreamId, ConnectionError>> {
         self.poll(WakeEvent::Stream(dir), cx, |transport| {
-            transport.connection.streams().accept(dir).map(Ok)
+            let id = transport.connection.streams().accept(dir)?;
+            transport.unread.stream(id).record_frame();
+            Some(Ok(id))
         })
     }
 
@@ -145,11 +154,8 @@ impl Connection {
             if chunks.finalize().should_transmit() {
                 transport.registration.wake();
             }
-            if let Some(unread) = transport.unread.get_mut(&id) {
-                match &read {
-                    Ok(Some(chunk)) => unread.record_read(chunk.bytes.len()),
-                    _ => unread.record_blocked(),
-                }
+            if let Ok(Some(chunk)) = &read {
+                transport.unread.stream(id).record_read(chunk.bytes.len());
             }
             match read {
                 Ok(chunk) => Some(Ok(chunk.map(|chunk| chunk.bytes))),
@@ -214,20 +220,21 @@ impl RecvStream {
 
     /// Counts the unread bytes in `charge`.
     pub(crate) fn set_charge(&self, charge: &Rc<Charge>) {
-        self.connection.0.borrow_mut().unread.entry(self.id).or_default().set_charge(charge);
+        self.connection.0.borrow_mut().unread.stream(self.id).set_charge(charge);
     }
 
     /// Whether the stream's end arrived before its connection was closed. quinn shows that only to
     /// a reader.
     pub(crate) fn has_arrived(&mut self) -> bool {
         // The bytes only move, so their charge stays.
-        self.connection.0.borrow_mut().unread.remove(&self.id);
+        let unread = std::mem::take(self.connection.0.borrow_mut().unread.stream(self.id));
         let cx = Context::from_waker(Waker::noop());
         while matches!(self.read_ahead.back(), None | Some(Ok(Some(_))))
             && let Poll::Ready(read) = self.connection.poll_read(self.id, &cx)
         {
             self.read_ahead.push_back(read);
         }
+        *self.connection.0.borrow_mut().unread.stream(self.id) = unread;
         matches!(self.read_ahead.back(), Some(Ok(None)))
     }
 
@@ -241,7 +248,7 @@ impl Drop for RecvStream {
     fn drop(&mut self) {
         let mut transport = self.connection.0.borrow_mut();
         transport.waiting.remove(&WakeEvent::Read(self.id));
-        transport.unread.remove(&self.id);
+        transport.unread.streams.remove(&self.id);
         if transport.connection.recv_stream(self.id).stop(VarInt::from_u32(self.code)).is_ok()
             || transport.is_near_stream_limit()
         {

@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 
 use quinn_proto::{
     ClientConfig, Connection, ConnectionHandle, DatagramEvent, Dir, Endpoint, EndpointConfig,
-    ServerConfig, TransportConfig, VarInt,
+    Event, ServerConfig, StreamEvent, TransportConfig, VarInt,
 };
 use rustls::RootCertStore;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 
 use super::ids::{IdGenerator, is_retired};
+use super::unread::Unread;
 
 /// The address of both peers. No socket is bound to it.
 const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 443);
@@ -117,6 +118,43 @@ fn the_probe_finds_exactly_the_retired_connection_ids() {
             let probed = is_retired(&mut pair.server.endpoint, ADDRESS, id);
             assert_eq!(probed, index < retired, "id {index}, with {retired} retired");
         }
+    }
+}
+
+/// quinn reports each frame but a stream's first, and returns one chunk for each.
+#[test]
+fn data_behind_a_missing_byte_counts_until_it_is_read() {
+    let mut pair = Pair::connect();
+    let id = pair.client.connection().streams().open(Dir::Bi).unwrap();
+    let mut datagrams = Vec::new();
+    for len in [1, 1, 1, 1000, 1000, 1000, 1000] {
+        let client = pair.client.connection();
+        client.send_stream(id).write(&vec![0; len]).unwrap();
+        pair.now += Duration::from_millis(1);
+        let mut datagram = Vec::new();
+        assert!(client.poll_transmit(pair.now, 1, &mut datagram).is_some());
+        datagrams.push(datagram);
+    }
+    let mut unread = Unread::default();
+    for (arrivals, is_held) in [(&[3, 4, 5, 6][..], true), (&[0, 1], true), (&[2], false)] {
+        for &index in arrivals {
+            pair.server.receive(&datagrams[index], pair.now);
+        }
+        let server = pair.server.connection();
+        while let Some(event) = server.poll() {
+            if let Event::Stream(StreamEvent::Opened { .. } | StreamEvent::Readable { .. }) = event
+            {
+                unread.stream(id).record_frame();
+            }
+        }
+        let mut stream = server.recv_stream(id);
+        let mut chunks = stream.read(true).unwrap();
+        while let Ok(Some(chunk)) = chunks.next(usize::MAX) {
+            unread.stream(id).record_read(chunk.bytes.len());
+        }
+        let _ = chunks.finalize();
+        let expected = if is_held { 4000..6000 } else { 0..1 };
+        assert!(expected.contains(&unread.uncovered_bytes()), "{arrivals:?}");
     }
 }
 

@@ -48,8 +48,7 @@ pub(crate) struct Transport {
     handle: ConnectionHandle,
     pub(super) connection: Connection,
     pub(super) registration: Registration,
-    /// A stream has an entry from its second frame on, or once it is an upload.
-    pub(super) unread: HashMap<StreamId, Unread>,
+    pub(super) unread: Unread,
     pub(super) progress: ConnectionProgress,
     /// A lower bound of the stream data that quinn has not sent yet, which it does not report.
     /// Whole datagrams are subtracted from what was written.
@@ -91,7 +90,7 @@ impl Transport {
             handle,
             remote: connection.remote_address(),
             connection,
-            unread: HashMap::new(),
+            unread: Unread::default(),
             progress: ConnectionProgress::default(),
             registration,
             timer: Box::pin(sleep(Duration::ZERO)),
@@ -237,6 +236,15 @@ impl Transport {
         Some((self.registration.take_ids(), until))
     }
 
+    /// Frees the data of a closed connection that nobody can read any more.
+    pub(super) fn discard_unread(&mut self) {
+        if self.close_reason.is_some() && !self.has_client_left() {
+            for id in std::mem::take(&mut self.unread).streams.into_keys() {
+                let _is_closed = self.connection.recv_stream(id).stop(VarInt::from_u32(NO_ERROR));
+            }
+        }
+    }
+
     /// Whether the client has closed the connection or vanished, without violating the protocol.
     pub(super) fn has_client_left(&self) -> bool {
         use ConnectionError::{Reset, TimedOut};
@@ -290,8 +298,8 @@ impl Transport {
             Event::ConnectionLost { reason } => return self.terminate(reason),
             Event::Stream(StreamEvent::Opened { dir }) => WakeEvent::Stream(dir),
             Event::Stream(StreamEvent::Readable { id }) => {
-                // quinn reports each frame.
-                self.unread.entry(id).or_default().record_frame();
+                // quinn reports each frame, except the one that opens a stream.
+                self.unread.stream(id).record_frame();
                 WakeEvent::Read(id)
             }
             Event::Stream(

@@ -40,7 +40,8 @@ enum State {
 
 /// The part of a [`Charge`] that other workers see.
 struct Upload {
-    site: Box<str>,
+    /// `None` for the charge of a connection.
+    site: Option<Box<str>>,
     start: Instant,
     held: AtomicUsize,
     is_refused: AtomicBool,
@@ -57,12 +58,18 @@ struct Cap {
 
 impl Charge {
     pub(crate) fn new(site: &str) -> Self {
-        Self::with_cap(&PROCESS_CAP, site)
+        Self::with_cap(&PROCESS_CAP, Some(site))
     }
 
-    fn with_cap(cap: &'static Cap, site: &str) -> Self {
+    /// Returns a charge for the unread bytes of a connection that belong to no upload. Such charges
+    /// together count as one site, of which the largest is refused first.
+    pub(crate) fn for_connection() -> Self {
+        Self::with_cap(&PROCESS_CAP, None)
+    }
+
+    fn with_cap(cap: &'static Cap, site: Option<&str>) -> Self {
         let upload = Arc::new(Upload {
-            site: site.into(),
+            site: site.map(Box::from),
             start: Instant::now(),
             held: AtomicUsize::new(0),
             is_refused: AtomicBool::new(false),
@@ -73,7 +80,11 @@ impl Charge {
     }
 
     pub(crate) fn site(&self) -> &str {
-        &self.upload.site
+        self.upload.site.as_deref().unwrap_or_default()
+    }
+
+    pub(crate) fn is_released(&self) -> bool {
+        self.state.get() == State::Released
     }
 
     /// Sets the bytes that have arrived, and were not taken from the client's connection.
@@ -139,6 +150,11 @@ impl Drop for Charge {
 }
 
 impl Upload {
+    /// Within a site, the highest rank is refused first, and the newest among equals.
+    fn rank(&self) -> usize {
+        if self.site.is_none() { self.held.load(Relaxed) } else { 0 }
+    }
+
     fn wake(&self) {
         std::mem::replace(&mut *lock(&self.task), Waker::noop().clone()).wake();
     }
@@ -154,17 +170,18 @@ impl Cap {
     fn enforce(&self) {
         let mut uploads = lock(&self.uploads);
         while uploads.values().map(|it| it.held.load(Relaxed)).sum::<usize>() > self.limit {
-            // The bytes of each site, and the key of its newest waiting upload.
+            // The bytes of each site, and the rank and key of its first upload to refuse.
             let mut sites = HashMap::new();
             for (key, upload) in &*uploads {
                 let held = upload.held.load(Relaxed);
                 if held > 0 {
-                    let site = sites.entry(&*upload.site).or_insert((0, *key));
-                    *site = (site.0 + held, *key);
+                    let candidate = (upload.rank(), *key);
+                    let site = sites.entry(&upload.site).or_insert((0, candidate));
+                    *site = (site.0 + held, site.1.max(candidate));
                 }
             }
-            let Some((_, newest)) = sites.into_values().max() else { return };
-            if let Some(upload) = uploads.remove(&newest) {
+            let Some((_, (_, key))) = sites.into_values().max() else { return };
+            if let Some(upload) = uploads.remove(&key) {
                 upload.is_refused.store(true, Relaxed);
                 upload.wake();
             }
@@ -198,7 +215,7 @@ mod tests {
         let charges = ["a", "a", "a", "a", "b"].map(|site| {
             // Uploads that start at the same instant have no order.
             std::thread::sleep(std::time::Duration::from_millis(1));
-            Charge::with_cap(cap, site)
+            Charge::with_cap(cap, Some(site))
         });
         let refused = || {
             let cx = Context::from_waker(Waker::noop());
@@ -216,5 +233,17 @@ mod tests {
         assert_eq!(refused(), [false, false, true, false, true]);
         drop(charges);
         assert_eq!((cap.held.load(Relaxed), lock(&cap.uploads).len()), (0, 0));
+    }
+
+    #[test]
+    fn connections_count_as_one_site_whose_largest_is_refused() {
+        let cap = Box::leak(Box::new(Cap::new(10 * MIN_CHUNK)));
+        let charges = [None, None, Some("a"), None].map(|site| Charge::with_cap(cap, site));
+        for (charge, chunks) in charges.iter().zip([2, 3, 5, 1]) {
+            charge.set_unread(chunks * MIN_CHUNK);
+        }
+        let cx = Context::from_waker(Waker::noop());
+        let refused = charges.each_ref().map(|charge| charge.poll_refused(&cx).is_ready());
+        assert_eq!(refused, [false, true, false, false]);
     }
 }

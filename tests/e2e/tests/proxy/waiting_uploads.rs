@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hsm_bench_clients::http3;
+use hsm_bench_clients::http3::{self, raw};
 use hsm_e2e::front::{configuration, with_time_to_log_in};
 use hsm_e2e::{ProxyProcess, Stack, address, tool};
 use http::{Request, Response, StatusCode};
@@ -113,6 +113,55 @@ fn uploads_beyond_the_cap_get_503_unless_they_are_buffered() {
 }
 
 #[test]
+#[ignore = "needs privileged"]
+fn http3_data_that_belongs_to_no_upload_counts_against_the_cap() {
+    let stack = Stack::start();
+    // It never answers, so the requests wait for their authentication.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let upstream = silent.local_addr().unwrap();
+    let directory = tempfile::tempdir_in("/var/tmp").unwrap();
+    let [admin] = address::free();
+    let settings = format!("forward-auth = 'http://{upstream}/'\n");
+    let proxy = start_proxy(&stack, directory.path(), upstream, admin, LOAD, &settings);
+    let address = proxy.address;
+    let head = raw::head(raw::POST, "localhost", &[("content-length", "1")]);
+    let request = [head, raw::frame(raw::DATA, b"x"), raw::frame(0x21, &vec![0; 60_000])].concat();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let start = std::time::Instant::now();
+        while !readiness(admin).await.is_ok_and(|page| page.starts_with("HTTP/1.1 200")) {
+            assert!(start.elapsed() < PAGE_TIMEOUT, "the proxy is not ready");
+            sleep(Duration::from_millis(50)).await;
+        }
+        let mut clients = JoinSet::new();
+        // Together they send 34 MiB, and the cap is 28 MiB.
+        for _ in 0..6 {
+            let tls = http3::tls_config_with_ca(&stack.ca()).unwrap();
+            let client = http3::Client::new(address, tls).unwrap();
+            let connection = client.handshake("localhost").await.unwrap();
+            let request = request.clone();
+            clients.spawn(async move {
+                let mut streams = Vec::new();
+                while streams.len() < 100
+                    && let Ok(mut stream) = connection.open_bi().await
+                {
+                    let _is_closed = stream.0.write_all(&request).await;
+                    streams.push(stream);
+                }
+                connection.closed().await
+            });
+        }
+        let closed = timeout(PAGE_TIMEOUT, clients.join_next()).await;
+        match closed.expect("no connection was closed").unwrap().unwrap() {
+            quinn::ConnectionError::ApplicationClosed(close) => {
+                assert_eq!(close.error_code.into_inner(), 0x107);
+                assert!(close.reason.ends_with(b"unread data"), "{close}");
+            }
+            other => panic!("{other}"),
+        }
+    });
+}
+
+#[test]
 #[ignore = "manual: measures a release build; needs privileged"]
 fn a_thousand_waiting_uploads_stay_within_the_memory_limit() {
     raise_open_files();
@@ -155,7 +204,7 @@ fn run(stack: &Stack, load: Load) -> Outcome {
     let upstream = listener.local_addr().unwrap();
     let directory = tempfile::tempdir_in("/var/tmp").unwrap();
     let [admin] = address::free();
-    let mut proxy = start_proxy(stack, directory.path(), upstream, admin, load);
+    let mut proxy = start_proxy(stack, directory.path(), upstream, admin, load, "");
     let pid = proxy.program().pid().as_raw_pid();
     runtime.spawn(serve(listener, load.upstream, Arc::clone(&readers)));
     proxy.get(stack, &tool::require("curl"));
@@ -243,6 +292,7 @@ fn start_proxy(
     upstream: SocketAddr,
     admin: SocketAddr,
     load: Load,
+    site_settings: &str,
 ) -> ProxyProcess {
     tool::require_privileged();
     let script = format!(
@@ -258,7 +308,7 @@ fn start_proxy(
         Upstream::Http2 => format!("h2c://{upstream}"),
     };
     let mut text = configuration(stack, &directory.join("localhost.pem"), address, &to);
-    text += &format!("buffer-requests = {}\n", load.is_buffered);
+    text += &format!("buffer-requests = {}\n{site_settings}", load.is_buffered);
     let buffer_dir = if load.is_buffered { directory } else { Path::new("/dev/null/none") };
     let settings = format!(
         "workers = 2\nhttp3 = true\nadmin-listen = '{admin}'\n\
