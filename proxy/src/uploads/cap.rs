@@ -3,10 +3,10 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::{BASE_MEMORY, memory_limit, send_limit_for, window_for};
 use crate::pace::{MIN_CHUNK, SMALL_CHUNK};
@@ -18,10 +18,14 @@ const MIN_UPLOADS: usize = 200;
 /// half of the largest.
 const SEGMENT_LEN: usize = 32 * 1024;
 
+/// An upload whose bytes have not decreased for this long is stalled. Those of a healthy upstream
+/// wait too, but only briefly.
+const STALL_TIME: Duration = Duration::from_secs(1);
+
 static PROCESS_CAP: LazyLock<Cap> = LazyLock::new(|| Cap::new(limit_for(memory_limit())));
 
 /// The bytes that one upload holds. If the cap is exceeded, the newest waiting upload of the site
-/// that holds most is [refused](Self::poll_refused).
+/// that holds most is [refused](Self::poll_refused). Stalled uploads go before the site's others.
 pub(crate) struct Charge {
     cap: &'static Cap,
     upload: Arc<Upload>,
@@ -44,6 +48,8 @@ struct Upload {
     site: Option<Box<str>>,
     start: Instant,
     held: AtomicUsize,
+    /// The milliseconds from `start` until `held` last decreased, or rose from zero.
+    last_progress: AtomicU64,
     is_refused: AtomicBool,
     task: Mutex<Waker>,
 }
@@ -72,6 +78,7 @@ impl Charge {
             site: site.map(Box::from),
             start: Instant::now(),
             held: AtomicUsize::new(0),
+            last_progress: AtomicU64::new(0),
             is_refused: AtomicBool::new(false),
             task: Mutex::new(Waker::noop().clone()),
         });
@@ -127,6 +134,10 @@ impl Charge {
         if held == before || self.state.get() == State::Released {
             return;
         }
+        if before == 0 || held < before {
+            let millis = self.upload.start.elapsed().as_millis() as u64;
+            self.upload.last_progress.store(millis, Relaxed);
+        }
         self.upload.held.store(held, Relaxed);
         if self.state.replace(State::Listed) == State::Unlisted {
             lock(&self.cap.uploads).insert(self.key(), Arc::clone(&self.upload));
@@ -151,8 +162,13 @@ impl Drop for Charge {
 
 impl Upload {
     /// Within a site, the highest rank is refused first, and the newest among equals.
-    fn rank(&self) -> usize {
-        if self.site.is_none() { self.held.load(Relaxed) } else { 0 }
+    fn rank(&self, now: Instant) -> usize {
+        if self.site.is_none() {
+            return self.held.load(Relaxed);
+        }
+        let last_progress = self.start + Duration::from_millis(self.last_progress.load(Relaxed));
+        let is_stalled = now.saturating_duration_since(last_progress) >= STALL_TIME;
+        usize::from(is_stalled)
     }
 
     fn wake(&self) {
@@ -168,6 +184,7 @@ impl Cap {
     /// Refuses uploads until the others fit.
     #[cold]
     fn enforce(&self) {
+        let now = Instant::now();
         let mut uploads = lock(&self.uploads);
         while uploads.values().map(|it| it.held.load(Relaxed)).sum::<usize>() > self.limit {
             // The bytes of each site, and the rank and key of its first upload to refuse.
@@ -175,7 +192,7 @@ impl Cap {
             for (key, upload) in &*uploads {
                 let held = upload.held.load(Relaxed);
                 if held > 0 {
-                    let candidate = (upload.rank(), *key);
+                    let candidate = (upload.rank(now), *key);
                     let site = sites.entry(&upload.site).or_insert((0, candidate));
                     *site = (site.0 + held, site.1.max(candidate));
                 }
@@ -214,7 +231,7 @@ mod tests {
         let cap = Box::leak(Box::new(Cap::new(10 * MIN_CHUNK)));
         let charges = ["a", "a", "a", "a", "b"].map(|site| {
             // Uploads that start at the same instant have no order.
-            std::thread::sleep(std::time::Duration::from_millis(1));
+            std::thread::sleep(Duration::from_millis(1));
             Charge::with_cap(cap, Some(site))
         });
         let refused = || {
@@ -233,6 +250,22 @@ mod tests {
         assert_eq!(refused(), [false, false, true, false, true]);
         drop(charges);
         assert_eq!((cap.held.load(Relaxed), lock(&cap.uploads).len()), (0, 0));
+    }
+
+    #[test]
+    fn a_stalled_upload_is_refused_before_newer_ones_that_are_read_or_have_just_begun() {
+        let cap = Box::leak(Box::new(Cap::new(10 * MIN_CHUNK)));
+        let charges = [(); 3].map(|()| Charge::with_cap(cap, Some("a")));
+        charges[0].set_unread(4 * MIN_CHUNK);
+        charges[1].set_unread(4 * MIN_CHUNK);
+        std::thread::sleep(STALL_TIME);
+        // More data from the client is no progress.
+        charges[0].set_unread(5 * MIN_CHUNK);
+        charges[1].set_unread(3 * MIN_CHUNK);
+        charges[2].set_unread(3 * MIN_CHUNK);
+        let cx = Context::from_waker(Waker::noop());
+        let refused = charges.each_ref().map(|charge| charge.poll_refused(&cx).is_ready());
+        assert_eq!(refused, [true, false, false]);
     }
 
     #[test]
