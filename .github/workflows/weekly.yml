@@ -25,7 +25,7 @@ jobs:
       - name: Fail if a pinned crate has a release that nobody has reviewed
         run: |
           # Cargo.toml says why this crate is held back. Compare with its newest reviewed release.
-          sed -i '/^rustls-pki-types = /s/"~1.15"/"=1.16.0"/' Cargo.toml
+          sed -i '/^rustls-pki-types = /s/"1.15"/"=1.16.0"/' Cargo.toml
           cargo update --dry-run --verbose --color never 2>updates || { cat updates; exit 1; }
           pinned=$(sed -nE 's/^([a-z0-9_-]+) = .*"=[0-9].*/\1/p' Cargo.toml | paste -sd'|')
           ! grep -E " ($pinned) v.*available: " updates

@@ -21,7 +21,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use handshake_fiber::{Mimalloc, StackPool};
+use handshake_fiber::StackPool;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::{Mutex, mpsc, watch};
@@ -205,7 +205,8 @@ async fn release_memory(stacks: StackPool) {
         sleep(RELEASE_INTERVAL).await;
         stacks.shrink();
         Encoder::release_spares();
-        Mimalloc::release_unused();
+        #[cfg(feature = "mimalloc")]
+        handshake_fiber::Mimalloc::release_unused();
     }
 }
 

@@ -24,6 +24,7 @@
 #![allow(unsafe_code)] // switching stacks requires it; see the SAFETY comments
 
 mod fiber;
+#[cfg(feature = "mimalloc")]
 mod mimalloc;
 mod pages;
 mod stack;
@@ -31,6 +32,7 @@ mod wait;
 mod wipe;
 
 pub use fiber::Fiber;
+#[cfg(feature = "mimalloc")]
 pub use mimalloc::Mimalloc;
 pub use pages::release_pages;
 pub use stack::StackPool;
