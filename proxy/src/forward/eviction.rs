@@ -91,10 +91,13 @@ pub(super) fn evictable_since(
     if now - last_response < MIN_IDLE_TIME || activity.reading_deadline() > Some(now) {
         return None;
     }
-    match activity.waiting() {
-        Waiting::NextRequest(since) if now - since >= MIN_IDLE_TIME => Some(since),
+    let since = match activity.waiting() {
+        Waiting::NextRequest(since) => since,
         // These bytes were no request, and pings must not keep a connection open.
-        Waiting::Head(_) if protocol != Protocol::Http1 => Some(last_response),
-        _ => None,
-    }
+        Waiting::Head(_) if protocol != Protocol::Http1 => {
+            last_response.max(activity.delivery().last_progress)
+        }
+        _ => return None,
+    };
+    (now - since >= MIN_IDLE_TIME).then_some(since)
 }
