@@ -4,6 +4,7 @@ use http::header::{AUTHORIZATION, COOKIE, HeaderName};
 use http::request::Parts;
 
 use crate::config::{AddedField, Part, Template, Variable};
+use crate::header_name::FoldedName;
 use crate::http::headers::RequestHead;
 use crate::http::variables::RequestInfo;
 
@@ -23,7 +24,9 @@ impl ConnectionHeaders {
             let template = field.template();
             let parts = template.parts();
             let has_credentials = field.name == AUTHORIZATION || field.name == COOKIE;
-            if has_credentials || !parts.iter().any(describes_connection) {
+            // The service decides by these, so a rule for the upstream must not change them.
+            let is_forwarding = FoldedName::new(&field.name).is_forwarding_header();
+            if has_credentials || is_forwarding || !parts.iter().any(describes_connection) {
                 continue;
             }
             rules.removed.push(field.name.clone());
