@@ -39,6 +39,8 @@ pub struct SendState {
     pub rtt: Duration,
     /// The bytes that were written, and not sent yet.
     pub unsent: u32,
+    /// The time since the last ACK arrived. Every segment but a reset has one.
+    pub since_last_ack: Duration,
 }
 
 /// Returns the state of a TCP socket that another object owns. It only reads counters, so a stale
@@ -63,6 +65,7 @@ pub fn send_state(socket: RawFd) -> io::Result<SendState> {
         is_empty: info.tcpi_unacked == 0 && info.tcpi_notsent_bytes == 0,
         congestion_window: u64::from(info.tcpi_snd_cwnd) * u64::from(info.tcpi_snd_mss),
         unsent: info.tcpi_notsent_bytes,
+        since_last_ack: Duration::from_millis(info.tcpi_last_ack_recv.into()),
         rtt: Duration::from_micros(info.tcpi_rtt.into()),
         quiet: Duration::from_millis(info.tcpi_last_data_sent.max(info.tcpi_last_ack_recv).into()),
     })

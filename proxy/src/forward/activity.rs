@@ -241,9 +241,12 @@ impl Activity {
         self.last_upload.fetch_max(self.last_read.load(Relaxed), Relaxed);
     }
 
-    /// Records that the input of a TCP connection has ended just now.
+    /// Records that the input of a TCP connection has ended.
     pub(super) fn record_close(&self) {
-        self.set_departure(Departure::from_stay(self.instant_of(&self.last_upload).elapsed()));
+        // A busy or paused worker notices the close late, which must not cancel an upload.
+        let since_upload = self.instant_of(&self.last_upload).elapsed();
+        let stay = since_upload.saturating_sub(self.send_queue.silence());
+        self.set_departure(Departure::from_stay(stay));
     }
 
     pub(super) fn set_departure(&self, departure: Departure) {
@@ -519,5 +522,28 @@ impl Drop for PendingUpload {
         if self.0.uploads.fetch_sub(1, Relaxed) == 1 {
             self.0.no_uploads.notify_one();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_close_that_is_noticed_late_counts_from_its_arrival() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let server = listener.accept().await.unwrap().0;
+        client.shutdown().await.unwrap();
+        server.readable().await.unwrap();
+        let activity = Arc::new(Activity::new());
+        activity.send_queue.set_socket(Some(&server));
+        let _upload = PendingUpload::begin(&activity);
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        activity.record_close();
+        assert!(activity.departure() == Departure::NeverWaited);
     }
 }

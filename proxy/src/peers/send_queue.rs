@@ -61,6 +61,12 @@ impl SendQueue {
         tcp_send_queue::send_state(self.socket.load(Relaxed)).map_or(0, |it| it.unsent as usize)
     }
 
+    /// Returns the time since the peer's last segment arrived, which costs a system call.
+    pub(crate) fn silence(&self) -> Duration {
+        let state = tcp_send_queue::send_state(self.socket.load(Relaxed));
+        state.map_or(Duration::ZERO, |it| it.since_last_ack)
+    }
+
     /// Returns the time of the last progress, given that of the `previous` one.
     pub(crate) fn last_progress(&self, previous: Instant) -> Instant {
         self.sample().progress.map_or(previous, |time| time.max(previous))

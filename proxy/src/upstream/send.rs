@@ -225,7 +225,13 @@ pub(super) async fn send(
         && !refuses_body(&response)
     {
         // Nobody will read the response. If it is early, dropping it would end the upload.
-        Box::pin(progress.await_delivery()).await;
+        let body = response.body();
+        if body.is_end_stream() || body.size_hint().exact().is_some() {
+            Box::pin(progress.await_delivery()).await;
+        } else {
+            // The head of a stream may be sent before the application reads the request.
+            Box::pin(progress.await_reading()).await;
+        }
     }
     if credentials.is_some() || response.status() == StatusCode::UNAUTHORIZED {
         pool.record_response(&connection, client, credentials, &response);

@@ -233,6 +233,37 @@ fn an_early_response_does_not_end_an_abandoned_upload() {
     });
 }
 
+#[test]
+fn the_head_of_a_streamed_response_leaves_time_to_read_an_abandoned_upload() {
+    block_on(async {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut config = config(&[&[HOST]]);
+        config.sites[0].to = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let site = Site {
+            proxy: TestProxy::start(config, Signing::Immediate),
+            requests: mpsc::unbounded_channel().1,
+            connection: tokio::spawn(async { Ok(()) }),
+        };
+        // The upstream gets four seconds to read this much.
+        let body = vec![b'a'; 200_000];
+        let receive = async {
+            let mut stream = listener.accept().await.unwrap().0;
+            stream.read_exact(&mut body.clone()).await.unwrap();
+            stream
+        };
+        let send = async {
+            let mut upload = site.upload(Sender::Http1Length, &body, Ending::Complete).await;
+            upload.close().await;
+            upload
+        };
+        let (mut stream, _upload) = tokio::join!(receive, send);
+        sleep(WAITING_TIME).await;
+        stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();
+        let closed = timeout(WAITING_TIME, stream.read_to_end(&mut Vec::new())).await.is_ok();
+        assert!(!closed);
+    });
+}
+
 /// Otherwise the proxy would wait for the upstream to read, for as long as `stall`.
 #[test]
 fn a_client_that_has_waited_cancels_a_request_that_is_not_delivered() {
