@@ -94,8 +94,10 @@ fn a_fifo_or_a_device_is_rejected_by_every_program() {
     for (mut program, line, file, log) in running {
         let code = program.wait(Duration::from_secs(30));
         let output = fs::read_to_string(log).unwrap();
-        // The proxy works without an OCSP response, so that file only causes a warning.
-        let is_refused = code != Some(0) || output.contains("warning: not stapled");
+        // The proxy works without an OCSP response or an error page, so they only cause warnings.
+        let is_refused = code != Some(0)
+            || output.contains("warning: not stapled")
+            || output.contains("the built-in pages are used");
         if !is_refused || !output.contains(&file) || !output.contains("regular file") {
             failures.push(format!("{line}: {code:?}: {output}"));
         }
