@@ -189,7 +189,7 @@ impl Verifier {
                 _ => false,
             })
         };
-        if self.names.iter().any(|name| has_name(name)) {
+        if self.names.iter().any(has_name) {
             Ok(())
         } else {
             Err(CertificateError::NotValidForName)

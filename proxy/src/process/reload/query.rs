@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 use super::Reloader;
 use super::request::{IO_TIMEOUT, connect, is_own_user, listen, name_prefix, socket_names};
 use crate::certs::chain::Chain;
+use crate::certs::served::SiteCertificates;
 use crate::config::Config;
 use crate::finding::Finding;
 use crate::generation::{Generation, Rehearsal};
@@ -82,7 +83,7 @@ async fn respond(mut stream: UnixStream, reloader: Reloader, answer: Answer) -> 
 /// Whether the certificate that a file has now is served. `None` if the file is unusable.
 fn is_served(generation: &Generation, path: &Path) -> Option<bool> {
     let chain = Chain::load(path).ok()?;
-    let mut served = generation.site_certificates.values().flat_map(|site| site.in_use());
+    let mut served = generation.site_certificates.values().flat_map(SiteCertificates::in_use);
     Some(served.any(|(_, it)| it.certified_key.cert[..] == chain.certificates()[..]))
 }
 

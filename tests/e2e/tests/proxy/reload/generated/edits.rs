@@ -238,7 +238,7 @@ impl Site {
                 2 => self.clients = pick(random, CLIENTS),
                 3 if !self.is_stream => self.route = random.one_in(2).then(|| route(random)),
                 4..=6 if self.cert.is_empty() && !self.has_wildcard => {
-                    self.cert = "cert = '@cert.typo@'".to_owned()
+                    self.cert = "cert = '@cert.typo@'".to_owned();
                 }
                 choice => {
                     // Destinations and headers change more often than each restriction.
