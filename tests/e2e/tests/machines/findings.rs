@@ -284,7 +284,7 @@ impl Operator<'_> {
         self.install("a", "alone");
         self.machine.run("mv users moved");
         let all = [
-            ("stale", "a.hsm.test", "the issuer, \"CN=Issuer\""),
+            ("stale", "a.hsm.test", "the issuer \"CN=Issuer\""),
             ("stale-file", "b.hsm.test", "users: No such file"),
         ];
         self.expect(&all, 1);
