@@ -124,6 +124,10 @@ pub(crate) fn check_all(
     outcome.warnings.extend(check_syntax(config).warnings);
     let mut seen = HashSet::new();
     outcome.warnings.retain(|it| seen.insert(it.message.clone()));
+    // An error may repeat a warning with its effect, as for a site's missing root.
+    let errors = outcome.sections.iter().flat_map(|it| &it.entries).filter(|it| it.is_error);
+    let errors: Vec<_> = errors.filter(|it| it.subject == CONFIGURATION).collect();
+    outcome.warnings.retain(|it| !errors.iter().any(|error| error.message.contains(&it.message)));
     rehearsal::add_held_edits(config, draft, &loaded, &mut outcome);
     running::add_findings(config, &mut outcome);
     outcome
