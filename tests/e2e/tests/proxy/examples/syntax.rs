@@ -167,6 +167,8 @@ fn up_to_end(mut check: Command, file: &Path, text: &str) -> Result<(), CommandO
 /// Adds what an excerpt of the proxy's configuration takes for granted.
 fn complete(text: &str, directory: &Path) -> String {
     fs::create_dir_all(directory.join("sites")).unwrap();
+    let included = "[[site]]\nhost = 'shop.example'\ncert = '/a.pem'\nto = 'respond:200'\n";
+    write_private(&directory.join("sites/shop.toml"), included);
     // Keys without a table belong to a site.
     let has_table = text.lines().any(|line| line.trim_start().starts_with('['));
     let site = "[[site]]\nhost = 'a.example'\ncert = '/a.pem'\nto = 'http://127.0.0.1:1'\n";
