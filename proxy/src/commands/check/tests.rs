@@ -305,15 +305,16 @@ fn an_unusable_file_fails_the_start_only_if_no_site_is_left() {
 }
 
 #[test]
-fn an_unusable_root_and_buffer_directory_cause_warnings() {
+fn an_unusable_root_and_buffer_directory_are_reported_once() {
     let text = "[limits]\nbuffer-dir = '/nonexistent/buffers'\n[[site]]\nhost = 'a.example'\n\
                 cert = '/c'\nto = 'files:/nonexistent/www'\nbuffer-requests = true";
     let config = Config::parse(text).unwrap();
-    let Report { warnings, .. } =
+    let report =
         check(&config, Path::new("/nonexistent.toml"), &no_engine(), OffsetDateTime::now_utc());
     for expected in ["files from /nonexistent/www", "bodies in /nonexistent/buffers"] {
-        assert!(warnings.iter().any(|warning| warning.contains(expected)), "{warnings:?}");
+        assert_eq!(report.to_string().matches(expected).count(), 1, "{report}");
     }
+    assert!(report.warnings.iter().any(|warning| warning.contains("/nonexistent/buffers")));
 }
 
 #[test]
