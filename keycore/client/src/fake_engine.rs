@@ -184,6 +184,14 @@ impl FakeEngine {
         self.frozen.send_replace(frozen);
     }
 
+    /// Refuses every TLS signature with `code`, and answers all other requests.
+    pub(crate) fn refuse_signatures(&self, code: RefusalCode) {
+        self.script(move |request| match request {
+            Request::TlsSign(_) => Action::Refuse(code),
+            _ => Action::Reply,
+        });
+    }
+
     /// Simulates a firewall that has lost its state: only new connections work.
     pub(crate) fn silence_connections(&self) {
         self.behaviour.epoch.update(|epoch| epoch + 1);

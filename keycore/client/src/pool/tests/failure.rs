@@ -394,18 +394,12 @@ fn pings_detect_and_disconnect_an_idle_frozen_engine() {
 fn engine_specific_refusals_fail_over() {
     run(async {
         let setup = Setup::new(2).await;
-        setup.engines[0].script(|request| match request {
-            Request::TlsSign(_) => Action::Refuse(RefusalCode::Overloaded),
-            _ => Action::Reply,
-        });
+        setup.engines[0].refuse_signatures(RefusalCode::Overloaded);
         let (slowest, errors) = sign_many(&setup.pool, 50).await;
         assert!(errors.is_empty() && slowest < Duration::from_millis(2), "{slowest:?} {errors:?}");
         assert!(setup.pool.status()[0].counters.refusals_retried >= 20);
 
-        setup.engines[1].script(|request| match request {
-            Request::TlsSign(_) => Action::Refuse(RefusalCode::Overloaded),
-            _ => Action::Reply,
-        });
+        setup.engines[1].refuse_signatures(RefusalCode::Overloaded);
         let before: usize =
             setup.engines.iter().map(|engine| engine.behaviour.count("TlsSign")).sum();
         let error = sign(&setup.pool, b"nobody", Duration::from_secs(5)).await.unwrap_err();

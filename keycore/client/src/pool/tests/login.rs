@@ -62,10 +62,7 @@ fn a_session_is_renewed_before_it_expires() {
 fn repeatedly_ended_session_causes_few_logins() {
     run(async {
         let setup = Setup::new(1).await;
-        setup.engines[0].script(|request| match request {
-            Request::TlsSign(_) => Action::Refuse(RefusalCode::SessionEnded),
-            _ => Action::Reply,
-        });
+        setup.engines[0].refuse_signatures(RefusalCode::SessionEnded);
         let start = Instant::now();
         while start.elapsed() < Duration::from_secs(10) {
             let error = sign(&setup.pool, b"never", Duration::from_secs(1)).await.unwrap_err();

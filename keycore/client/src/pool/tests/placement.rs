@@ -92,10 +92,7 @@ fn engine_that_cannot_write_keeps_signing() {
 fn engine_that_cannot_read_its_store_is_avoided_temporarily() {
     run(async {
         let setup = Setup::with(2, |options| options.hedging = None).await;
-        setup.engines[0].script(|request| match request {
-            Request::TlsSign(_) => Action::Refuse(RefusalCode::StoreUnavailable),
-            _ => Action::Reply,
-        });
+        setup.engines[0].refuse_signatures(RefusalCode::StoreUnavailable);
         assert_eq!(setup.sign_sequentially(40).await, [1, 40]);
         assert!(setup.state(0).is_usable(), "it remains a fallback");
         sleep(Duration::from_secs(6)).await;

@@ -47,10 +47,7 @@ async fn sign_with(generated: &[GeneratedEngine], max_in_flight: u16, calls: usi
 fn an_engine_with_a_full_disk_is_avoided_and_used_again_after_the_repair() {
     run(async {
         let setup = Setup::new(2).await;
-        setup.engines[0].script(|request| match request {
-            Request::TlsSign(_) => Action::Refuse(RefusalCode::AuditUnavailable),
-            _ => Action::Reply,
-        });
+        setup.engines[0].refuse_signatures(RefusalCode::AuditUnavailable);
         for _ in 0..50 {
             sign(&setup.pool, b"message", Duration::from_secs(1)).await.unwrap();
         }
