@@ -225,8 +225,9 @@ impl Client {
             if self.connection.is_none() {
                 self.reconnect(deadline, retry)?;
             }
+            let check_from = self.engines.halfway(deadline, retry);
             if info.reads_store
-                && let Err(error) = self.prefer_contact(deadline, silence_limit)
+                && let Err(error) = self.prefer_contact(check_from, deadline, silence_limit)
             {
                 self.connection = None;
                 self.handle_request_error(error, info, retry, deadline)?;

@@ -174,6 +174,7 @@ impl Connection {
     /// Returns the state of the engine's copy of the store. Asks unless a recent answer is known.
     pub(super) fn freshness(
         &mut self,
+        check_from: Instant,
         deadline: Instant,
         silence_limit: Duration,
     ) -> Result<Freshness, RequestError> {
@@ -182,7 +183,7 @@ impl Connection {
         }
         let info = const { OperationInfo::of::<StoreHealth>() };
         let body = encode(&StoreHealth);
-        let reply = self.round_trip(&body, info, deadline, deadline, silence_limit)?;
+        let reply = self.round_trip(&body, info, check_from, deadline, silence_limit)?;
         let (freshness, ttl) = Freshness::from_reply(&reply);
         self.freshness = Some((freshness, Instant::now() + ttl));
         Ok(freshness)

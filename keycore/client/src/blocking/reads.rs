@@ -23,6 +23,7 @@ impl Client {
     /// the current engine does not respond.
     pub(super) fn prefer_contact(
         &mut self,
+        check_from: Instant,
         deadline: Instant,
         silence_limit: Duration,
     ) -> Result<(), RequestError> {
@@ -32,7 +33,7 @@ impl Client {
         if !self.engines.spans_machines() {
             return Ok(());
         }
-        let mut best = connection.freshness(deadline, silence_limit)?;
+        let mut best = connection.freshness(check_from, deadline, silence_limit)?;
         let now = Instant::now();
         if best == Freshness::Current {
             self.search_backoff = None;
@@ -49,7 +50,7 @@ impl Client {
             }
             let until = attempt_deadline(search_deadline, 2);
             if let Ok((mut other, hello)) = self.engines.open(index, Some(identity), until, until)
-                && let Ok(freshness) = other.freshness(until, silence_limit)
+                && let Ok(freshness) = other.freshness(until, until, silence_limit)
                 && freshness < best
             {
                 best = freshness;

@@ -434,6 +434,29 @@ fn fails_over_from_a_machine_whose_disk_hangs_but_waits_for_a_slow_device() {
 }
 
 #[test]
+fn a_read_leaves_a_machine_whose_workers_hang() {
+    use keycore_wire::{FindKey, KeySelector};
+
+    use crate::members::Distance;
+    let script = |index, engine: &mut FakeEngine, _: &Cluster| {
+        engine.script(move |request| match request {
+            Request::StoreHealth(_) | Request::FindKey(_) if index == 0 => Action::Ignore,
+            Request::StoreHealth(_) => Action::contact(true),
+            _ => Action::Reply,
+        });
+    };
+    run(2, script, |endpoints| {
+        let engines = endpoints.iter().cloned().zip([Distance::Near, Distance::OtherZone]);
+        let engines = super::Engines::with_distances(engines.collect(), Arc::default());
+        let deadline = Instant::now() + Duration::from_secs(8);
+        let mut client = engines.connect(Some(&identity()), deadline).unwrap();
+        let reply = client.call(&FindKey { key: KeySelector::Id(KeyId([0; 16])) });
+        assert!(matches!(reply, Err(Error::Refused(_))), "{reply:?}");
+        assert_eq!(client.endpoint(), &endpoints[1]);
+    });
+}
+
+#[test]
 fn a_change_whose_reply_is_lost_has_an_unknown_outcome_if_the_retries_are_refused() {
     let script = |index, engine: &mut FakeEngine, _: &Cluster| {
         let mut is_first = index == 0;
