@@ -32,7 +32,7 @@ use tracing::warn;
 
 pub(crate) use body::{FileBody, FileStream};
 pub(crate) use cache::FileCache;
-pub(crate) use empty::RequiredRoots;
+pub(crate) use empty::{RequiredRoots, is_empty};
 pub(crate) use exposed::{ExposedFiles, private_files};
 use lookup::{Directory, LookupError, Representation};
 use root::IoMode;
@@ -143,7 +143,7 @@ impl FileServer {
         let needs_files = matches!(owner, RootOwner::Site) && !has_upstream;
         let inspect = move |root: &Path| {
             // Serving files needs no permission to list them.
-            Ok((is_remote(root)?, needs_files && empty::is_empty(root).unwrap_or(false)))
+            Ok((is_remote(root)?, needs_files && is_empty(root).unwrap_or(false)))
         };
         let (may_hang, is_empty) = files.read(root, inspect).unwrap_or_else(|error| {
             // With a fallback upstream, a root that does not exist is an empty one.

@@ -43,6 +43,6 @@ impl RequiredRoots {
     }
 }
 
-pub(super) fn is_empty(root: &Path) -> io::Result<bool> {
+pub(crate) fn is_empty(root: &Path) -> io::Result<bool> {
     Ok(root.read_dir()?.next().is_none())
 }

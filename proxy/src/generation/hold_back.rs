@@ -26,7 +26,6 @@ use crate::files::private_files;
 use crate::signing::Side;
 use decide::{Verdict, decide};
 use names::NameChanges;
-use probe::{Probes, Purpose};
 pub(super) use tables::{Directories, Included};
 pub(super) use version::upstream_owner;
 use version::{Catalog, Version};
@@ -171,7 +170,7 @@ impl SharedResources {
         }
         let mut problem = None;
         if let Some(directory) = site.cert.directory() {
-            problem = Probes::default().problem(Purpose::Content, directory);
+            problem = probe::problem(directory, probe::require_entries);
         } else if let Some(own) = new.site_certificates.get(site.name())
             && own.in_use().next().is_none()
             && !site.cert.files().is_empty()

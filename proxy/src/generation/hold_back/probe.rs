@@ -1,8 +1,8 @@
 //! Tests the files that a generation uses only later.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::{Access, access};
 
@@ -10,40 +10,28 @@ use crate::config::Config;
 use crate::observe::access_log;
 use crate::observe::traces::Exporter;
 use crate::outgoing::trust;
-use crate::{acme, file_io};
+use crate::{acme, file_io, files};
 
-/// The use of a file or directory.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) enum Purpose {
-    /// A directory without whose entries the site serves nothing.
-    Content,
-    AccessLog,
-    AcmeCa,
-    EabKey,
-    DnsProgram,
-    Traces,
-}
+type Check = fn(&Path) -> io::Result<()>;
 
-/// The results so far. Thousands of sites may name the same file.
-#[derive(Default)]
-pub(super) struct Probes(HashMap<(Purpose, PathBuf), Option<String>>);
-
-impl Probes {
-    /// Returns why `path` can't be used. Blocks.
-    pub(super) fn problem(&mut self, purpose: Purpose, path: &Path) -> Option<String> {
-        self.0.entry((purpose, path.to_owned())).or_insert_with(|| probe(purpose, path)).clone()
-    }
+/// Returns why `path` fails `check`. Blocks.
+pub(super) fn problem(path: &Path, check: Check) -> Option<String> {
+    let error = file_io::call(path, check).err()?;
+    Some(format!("{} can't be used: {error}", path.display()))
 }
 
 /// Describes the unusable files of logs, traces and orders, which hold nothing back. Blocks.
 pub(super) fn warnings(config: &Config, running: &Config) -> BTreeSet<String> {
-    let mut files = later_files(config);
+    let logs = config.access_logs();
+    let mut warnings: BTreeSet<_> =
+        logs.into_iter().filter_map(access_log::write_problem).collect();
     // Some are needed only once, like the key that binds an ACME account.
     let known = later_files(running);
-    files.retain(|it| !known.contains(it));
-    files.extend(config.access_logs().into_iter().map(|it| (Purpose::AccessLog, it)));
-    let mut warnings: BTreeSet<_> =
-        files.into_iter().filter_map(|(purpose, path)| probe(purpose, path)).collect();
+    for (path, check) in later_files(config) {
+        if !known.contains_key(path) {
+            warnings.extend(problem(path, check));
+        }
+    }
     if config.traces != running.traces
         && let Some(path) = config.traces.ca.as_ref().or(config.traces.headers_file.as_ref())
     {
@@ -54,36 +42,33 @@ pub(super) fn warnings(config: &Config, running: &Config) -> BTreeSet<String> {
     warnings
 }
 
-fn later_files(config: &Config) -> BTreeSet<(Purpose, &Path)> {
+fn later_files(config: &Config) -> BTreeMap<&Path, Check> {
     let Config { acme, traces, .. } = config;
-    let mut files = vec![(Purpose::Traces, &traces.ca), (Purpose::Traces, &traces.headers_file)];
+    let mut files: Vec<(_, Check)> =
+        vec![(&traces.ca, require_content), (&traces.headers_file, require_content)];
     let of_sites = config.sites.iter().map(|it| &it.acme);
-    let of_sites = of_sites.map(|it| [&it.ca, &it.eab_key_file, &it.dns_program]);
-    for paths in of_sites.chain([[&acme.ca, &acme.eab_key_file, &acme.dns_program]]) {
-        files
-            .extend([Purpose::AcmeCa, Purpose::EabKey, Purpose::DnsProgram].into_iter().zip(paths));
+    let of_sites = of_sites.map(|it| (&it.ca, &it.eab_key_file, &it.dns_program));
+    for (ca, key, program) in of_sites.chain([(&acme.ca, &acme.eab_key_file, &acme.dns_program)]) {
+        files.push((ca, |path| trust::verifier(Some(path)).map(drop).map_err(io::Error::other)));
+        files.push((key, acme::check_mac_key));
+        files.push((program, require_program));
     }
-    files.into_iter().filter_map(|(purpose, path)| Some((purpose, path.as_deref()?))).collect()
+    files.into_iter().filter_map(|(path, check)| Some((path.as_deref()?, check))).collect()
 }
 
-fn probe(purpose: Purpose, path: &Path) -> Option<String> {
-    let check: fn(&Path) -> io::Result<()> = match purpose {
-        Purpose::AccessLog => return access_log::write_problem(path),
-        Purpose::Content => |path| match path.read_dir().map(|mut it| it.next()) {
-            Ok(None) => Err(io::Error::other("it is empty")),
-            // Serving files needs no permission to list them.
-            _ => path.join(".").metadata().map(drop),
-        },
-        Purpose::AcmeCa => |path| trust::verifier(Some(path)).map(drop).map_err(io::Error::other),
-        Purpose::EabKey => acme::check_mac_key,
-        Purpose::DnsProgram => |path| match path.to_str().and_then(|it| it.strip_prefix("unix:")) {
-            Some(socket) => Ok(access(socket, Access::WRITE_OK)?),
-            None => require_content(path).and_then(|()| Ok(access(path, Access::EXEC_OK)?)),
-        },
-        Purpose::Traces => require_content,
-    };
-    let error = file_io::call(path, check).err()?;
-    Some(format!("{} can't be used: {error}", path.display()))
+pub(super) fn require_entries(directory: &Path) -> io::Result<()> {
+    match files::is_empty(directory) {
+        Ok(true) => Err(io::Error::other("it is empty")),
+        // Serving files needs no permission to list them.
+        _ => directory.join(".").metadata().map(drop),
+    }
+}
+
+fn require_program(path: &Path) -> io::Result<()> {
+    match path.to_str().and_then(|it| it.strip_prefix("unix:")) {
+        Some(socket) => Ok(access(socket, Access::WRITE_OK)?),
+        None => require_content(path).and_then(|()| Ok(access(path, Access::EXEC_OK)?)),
+    }
 }
 
 fn require_content(path: &Path) -> io::Result<()> {
