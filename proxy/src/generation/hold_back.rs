@@ -26,7 +26,7 @@ use crate::files::private_files;
 use crate::signing::Side;
 use decide::{Verdict, decide};
 use names::NameChanges;
-pub(super) use tables::{Directories, Included};
+pub(super) use tables::Included;
 pub(super) use version::upstream_owner;
 use version::{Catalog, Version};
 

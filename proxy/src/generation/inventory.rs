@@ -5,17 +5,17 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::hold_back::{Directories, Included};
+use super::hold_back::Included;
 use super::{Generation, StartError};
 use crate::config::{Config, Destination};
 use crate::file_loader::{Effect, Flaw};
+use crate::{acme, spool};
 
 /// The state of a running proxy's files. It is passed between processes of different versions.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Inventory {
     gaps: HashSet<Gap>,
     included: Included,
-    directories: Directories,
 }
 
 /// A site, upstream or table that refuses clients, and the file that it lacks if that is known.
@@ -30,7 +30,9 @@ impl Inventory {
                 gaps.insert((site.name().to_owned(), Some(root.clone())));
             }
         }
-        Self { gaps, included: Included::new(config), directories: Directories::new(config) }
+        // They also find the same in a directory that they both write to.
+        gaps.extend(directories(config));
+        Self { gaps, included: Included::new(config) }
     }
 
     /// Checks the first generation of a new process.
@@ -40,16 +42,27 @@ impl Inventory {
     /// If it lacks a file that the running process does not lack.
     pub(crate) fn check(&self, config: &Config, generation: &Generation) -> Result<(), StartError> {
         self.included.check(config)?;
-        let buffers = self.directories.buffer_problem(config).map(|it| ("[limits]", it));
-        let state = || self.directories.state_problem(config).map(|it| ("[acme]", it));
-        if let Some((table, reason)) = buffers.or_else(state) {
-            return Err(StartError::Upgrade { owner: table.to_owned(), reason });
+        let problems = [spool::directory_warning(config), acme::storage_problem(&config.acme)];
+        for (gap, problem) in directories(config).into_iter().zip(problems) {
+            if let Some(reason) = problem
+                && !self.gaps.contains(&gap)
+            {
+                return Err(StartError::Upgrade { owner: gap.0, reason });
+            }
         }
         match gaps(generation).find(|(gap, _)| !self.gaps.contains(gap)) {
             Some(((owner, _), reason)) => Err(StartError::Upgrade { owner, reason: reason.into() }),
             None => Ok(()),
         }
     }
+}
+
+/// Returns the gaps that an unwritable `buffer-dir` and `state-dir` would be.
+fn directories(config: &Config) -> [Gap; 2] {
+    [
+        ("[limits]".to_owned(), config.limits.buffer_dir.clone()),
+        ("[acme]".to_owned(), Some(config.acme.state_dir.clone())),
+    ]
 }
 
 /// Returns each gap with its reason.

@@ -38,35 +38,6 @@ impl Included {
     }
 }
 
-/// The directories that the proxy writes to.
-#[derive(Serialize, Deserialize)]
-pub(in crate::generation) struct Directories {
-    buffers: Option<PathBuf>,
-    state: PathBuf,
-}
-
-impl Directories {
-    pub(in crate::generation) fn new(config: &Config) -> Self {
-        Self { buffers: config.limits.buffer_dir.clone(), state: config.acme.state_dir.clone() }
-    }
-
-    /// Returns why another `buffer-dir` can't replace this one. Blocks.
-    pub(in crate::generation) fn buffer_problem(&self, edited: &Config) -> Option<String> {
-        if edited.limits.buffer_dir == self.buffers {
-            return None;
-        }
-        spool::directory_warning(edited)
-    }
-
-    /// Returns why another `state-dir` can't replace this one. Blocks.
-    pub(in crate::generation) fn state_problem(&self, edited: &Config) -> Option<String> {
-        if edited.acme.state_dir == self.state {
-            return None;
-        }
-        acme::storage_problem(&edited.acme)
-    }
-}
-
 /// Returns `wanted` with the shared settings that are served. Blocks.
 pub(super) fn hold_back<'a>(
     wanted: &'a Config,
@@ -82,12 +53,15 @@ pub(super) fn hold_back<'a>(
         );
         held.insert(Held { owner: Owner::Table(table), message, path: None });
     };
-    let directories = Directories::new(running);
-    if let Some(problem) = directories.buffer_problem(wanted) {
+    if wanted.limits.buffer_dir != running.limits.buffer_dir
+        && let Some(problem) = spool::directory_warning(wanted)
+    {
         hold("[limits]", "buffer-dir", problem);
         config.to_mut().limits.buffer_dir.clone_from(&running.limits.buffer_dir);
     }
-    if let Some(problem) = directories.state_problem(wanted) {
+    if wanted.acme.state_dir != running.acme.state_dir
+        && let Some(problem) = acme::storage_problem(&wanted.acme)
+    {
         hold("[acme]", "state-dir", problem);
         config.to_mut().acme.state_dir.clone_from(&running.acme.state_dir);
     }
