@@ -63,14 +63,6 @@ enum Owner {
     Table(&'static str),
 }
 
-/// The decisions about the sites of one reload.
-#[derive(Default)]
-struct Plan<'a> {
-    /// The previous versions that are served, by the index of the edited site.
-    kept: HashMap<usize, Version<'a>>,
-    held: BTreeSet<Held>,
-}
-
 impl SharedResources {
     /// Builds the generation that follows `previous`, which was built from `running`. Blocks.
     ///
@@ -97,16 +89,16 @@ impl SharedResources {
             files = files.expecting(lists);
         }
         let mut generation = self.generation_with(files, &config, Some(previous), required)?;
-        let mut plan = Plan::new((wanted, &generation.files), (running, &previous.files), &pairs);
-        held.append(&mut plan.held);
-        let mut needs_rebuild = !plan.kept.is_empty();
-        if !plan.kept.is_empty() {
+        let kept =
+            kept_sites((wanted, &generation.files), (running, &previous.files), &pairs, &mut held);
+        let mut needs_rebuild = !kept.is_empty();
+        if !kept.is_empty() {
             // A kept root may contain the password file of a site that is gone.
             config.to_mut().replaced_private_files.extend(private_files(running));
         }
         for (index, (site, pair)) in wanted.sites.iter().zip(&pairs).enumerate() {
             let Some(old) = pair.map(|it| &running.sites[it]) else { continue };
-            if !plan.kept.contains_key(&index)
+            if !kept.contains_key(&index)
                 && let Some(problem) = self.certificate_problem(site, old, &generation, previous)
             {
                 let message = format!(
@@ -122,7 +114,7 @@ impl SharedResources {
             }
         }
         if needs_rebuild {
-            let kept = version::substitute(config.to_mut(), plan.kept, &generation.files);
+            let kept = version::substitute(config.to_mut(), kept, &generation.files);
             let files = FileLoader::new(Some(&previous.files)).keeping(kept, &generation.files);
             generation = self.generation_with(files, &config, Some(previous), required)?;
         }
@@ -149,9 +141,8 @@ impl SharedResources {
         let (config, mut held) = tables::hold_back(wanted, running)?;
         let files = self.start_errors(&config).loaded;
         let pairs = pair(wanted, running);
-        let mut plan = Plan::new((wanted, &files), (running, &previous.files), &pairs);
-        held.append(&mut plan.held);
-        let kept = plan.kept.keys().map(|&index| wanted.sites[index].name().to_owned());
+        let kept = kept_sites((wanted, &files), (running, &previous.files), &pairs, &mut held);
+        let kept = kept.keys().map(|&index| wanted.sites[index].name().to_owned());
         let held = held.into_iter().map(|it| (it.owner.name().to_owned(), it.message));
         Ok(Rehearsal { kept: kept.collect(), held: held.collect() })
     }
@@ -189,40 +180,6 @@ pub(crate) struct Rehearsal {
     pub(crate) kept: HashSet<String>,
     /// The site or table, and the message, of each edit that would wait.
     pub(crate) held: Vec<(String, String)>,
-}
-
-impl<'a> Plan<'a> {
-    /// `files` are those of `wanted` as a restart would load them.
-    fn new(
-        (wanted, files): (&Config, &LoadedFiles),
-        (running, previous_files): (&'a Config, &LoadedFiles),
-        pairs: &[Option<usize>],
-    ) -> Self {
-        let mut plan = Self::default();
-        let name_changes = LazyCell::new(|| NameChanges::new(running, wanted));
-        let new = Catalog::new(wanted);
-        let old = Catalog::new(running);
-        for (index, (site, pair)) in wanted.sites.iter().zip(pairs).enumerate() {
-            let Some(old_index) = *pair else { continue };
-            let mut unusable = new.unusable(index, files);
-            // A controller may withdraw what it has provided.
-            unusable.retain(|it| !wanted.is_in_document(&it.path));
-            if unusable.is_empty() {
-                continue;
-            }
-            let previous = old.version(old_index, previous_files);
-            let edited = Version { unusable, ..new.version(index, files) };
-            match decide(&previous, &edited, &name_changes) {
-                Verdict::Edited => continue,
-                Verdict::Unchanged => {}
-                Verdict::Previous(awaited) => {
-                    plan.held.extend(awaited.into_iter().map(|it| Held::for_site(site, it)));
-                }
-            }
-            plan.kept.insert(index, previous);
-        }
-        plan
-    }
 }
 
 impl Held {
@@ -263,6 +220,36 @@ impl Generation {
             self.update_health(&self.known_keys, OffsetDateTime::now_utc());
         }
     }
+}
+
+/// Returns the previous versions that are served, by the index of the edited site, and adds their
+/// edits to `held`. `files` are those of `wanted` as a restart would load them.
+fn kept_sites<'a>(
+    (wanted, files): (&Config, &LoadedFiles),
+    (running, previous_files): (&'a Config, &LoadedFiles),
+    pairs: &[Option<usize>],
+    held: &mut BTreeSet<Held>,
+) -> HashMap<usize, Version<'a>> {
+    let mut kept = HashMap::new();
+    let name_changes = LazyCell::new(|| NameChanges::new(running, wanted));
+    let new = Catalog::new(wanted);
+    let old = Catalog::new(running);
+    for (index, (site, pair)) in wanted.sites.iter().zip(pairs).enumerate() {
+        let Some(old_index) = *pair else { continue };
+        let mut unusable = new.unusable(index, files);
+        // A controller may withdraw what it has provided.
+        unusable.retain(|it| !wanted.is_in_document(&it.path));
+        if unusable.is_empty() {
+            continue;
+        }
+        let previous = old.version(old_index, previous_files);
+        let edited = Version { unusable, ..new.version(index, files) };
+        if let Verdict::Previous(awaited) = decide(&previous, &edited, &name_changes) {
+            held.extend(awaited.into_iter().map(|it| Held::for_site(site, it)));
+            kept.insert(index, previous);
+        }
+    }
+    kept
 }
 
 /// Returns the running site that each site of `config` continues: the one that has served its

@@ -14,9 +14,8 @@ use crate::file_loader::{Flaw, Unusable};
 
 #[derive(Debug)]
 pub(super) enum Verdict<'a> {
-    /// There is no edit, and the site keeps the last good contents of its files.
-    Unchanged,
-    /// The same, but its edits wait for these files.
+    /// The site keeps its settings and the last good contents of its files. Its edits, if it has
+    /// any, wait for these files.
     Previous(Vec<&'a Unusable>),
     /// The site is served as after a restart.
     Edited,
@@ -61,7 +60,7 @@ pub(super) fn decide<'a>(
         }
     }
     if (Comparison { previous, edited, awaited: &[] }).change() == Change::None {
-        return if has_last_good { Verdict::Unchanged } else { Verdict::Edited };
+        return if has_last_good { Verdict::Previous(Vec::new()) } else { Verdict::Edited };
     }
     if awaited.is_empty() {
         return Verdict::Edited;

@@ -83,9 +83,9 @@ fn an_edit_waits_unless_it_changes_another_restriction() {
         let edited = Catalog::new(&configs[1]).version(0, &files(new));
         let verdict = match decide(&previous, &edited, &NameChanges::new(&configs[0], &configs[1]))
         {
+            Verdict::Previous(awaited) if awaited.is_empty() => "unchanged",
             Verdict::Previous(_) => "waits",
             Verdict::Edited => "applies",
-            Verdict::Unchanged => "unchanged",
         };
         assert_eq!(verdict, expected, "{case}");
     }
