@@ -30,9 +30,9 @@ struct Comparison<'a> {
 
 /// The inline entries and the files of one restriction.
 #[derive(PartialEq)]
-struct List<'a> {
-    inline: Option<&'a [Network]>,
-    files: Vec<&'a PathBuf>,
+pub(super) struct List<'a> {
+    pub(super) inline: Option<&'a [Network]>,
+    pub(super) files: Vec<&'a PathBuf>,
 }
 
 pub(super) fn decide<'a>(
@@ -226,7 +226,7 @@ fn allowed(settings: &SiteSettings) -> List<'_> {
     List { inline: settings.allow.as_deref(), files: files.collect() }
 }
 
-fn denied(settings: &SiteSettings) -> List<'_> {
+pub(super) fn denied(settings: &SiteSettings) -> List<'_> {
     let files = settings.deny_file.iter().chain(&settings.more_deny_files);
     List { inline: settings.deny.as_deref(), files: files.collect() }
 }
@@ -254,12 +254,10 @@ fn has_new_contents(previous: &Version<'_>, edited: &Version<'_>) -> bool {
 
 /// Whether the site or a route has this root, password file or `allow-file`.
 fn names(version: &Version<'_>, path: &Path) -> bool {
-    let inherited = version.site.for_routes();
-    let routes = version.routes.iter().map(|route| route.apply(&inherited));
-    routes.chain([inherited.clone()]).any(|settings| {
+    version.scopes().iter().any(|settings| {
         matches!(&settings.to, Destination::Files(root) if root == path)
             || settings.basic_auth.as_deref() == Some(path)
-            || allowed(&settings).files.iter().any(|it| *it == path)
+            || allowed(settings).files.iter().any(|it| *it == path)
     })
 }
 

@@ -5,17 +5,11 @@
 use std::collections::HashSet;
 use std::path::PathBuf;
 
+use super::decide::denied;
 use super::version::Catalog;
 use crate::access::is_deny_file_blank;
-use crate::config::{Config, Network};
+use crate::config::Config;
 use crate::file_loader::LoadedFiles;
-
-/// The `deny` entries and the `deny-file`s of a site and its routes.
-#[derive(Default)]
-struct Denials {
-    inline: Vec<Network>,
-    files: Vec<PathBuf>,
-}
 
 /// Returns those that would take the place of a list. `files` are those of `running`.
 pub(super) fn expected(
@@ -32,27 +26,19 @@ pub(super) fn expected(
     let catalogs = [wanted, running].map(Catalog::new);
     for (index, pair) in pairs.iter().enumerate() {
         let Some(old_index) = *pair else { continue };
-        let new = Denials::new(&catalogs[0], index, files);
-        let old = Denials::new(&catalogs[1], old_index, files);
-        if old.inline.iter().any(|it| !new.inline.contains(it))
-            || old.files.iter().any(|it| !new.files.contains(it) && has_list(it))
-        {
-            all.extend(new.files.into_iter().filter(has_list));
+        let previous = catalogs[1].version(old_index, files).scopes();
+        // One at a time, because a route may replace a list that the site keeps.
+        for settings in catalogs[0].version(index, files).scopes() {
+            let new = denied(&settings);
+            let inline = new.inline.unwrap_or_default();
+            let lifts_ban = previous.iter().map(denied).any(|old| {
+                old.inline.unwrap_or_default().iter().any(|it| !inline.contains(it))
+                    || old.files.iter().any(|it| !new.files.contains(it) && has_list(it))
+            });
+            if lifts_ban {
+                all.extend(new.files.into_iter().filter(|it| has_list(it)).cloned());
+            }
         }
     }
     all
-}
-
-impl Denials {
-    fn new(catalog: &Catalog<'_>, index: usize, files: &LoadedFiles) -> Self {
-        let version = catalog.version(index, files);
-        let inherited = version.site.for_routes();
-        let routes = version.routes.iter().map(|route| route.apply(&inherited));
-        let mut all = Self::default();
-        for settings in routes.chain([inherited.clone()]) {
-            all.inline.extend(settings.deny.iter().flatten());
-            all.files.extend(settings.deny_file.iter().chain(&settings.more_deny_files).cloned());
-        }
-        all
-    }
 }

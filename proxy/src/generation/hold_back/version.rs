@@ -103,6 +103,13 @@ impl Version<'_> {
         self.upstreams.iter().find(|it| it.settings.name == *name)
     }
 
+    /// Returns the settings of each route after inheriting from the site, and those of the site.
+    pub(super) fn scopes(&self) -> Vec<SiteSettings> {
+        let inherited = self.site.for_routes();
+        let routes = self.routes.iter().map(|route| route.apply(&inherited));
+        routes.chain([inherited.clone()]).collect()
+    }
+
     /// Renames the references to upstreams in the site and its routes.
     fn rename_upstreams(&mut self, new_name: impl Fn(&UpstreamName) -> UpstreamName) {
         let SiteSettings { to, fallback, forward_auth, .. } = &mut self.site;

@@ -137,6 +137,32 @@ fn an_automatic_reload_lifts_no_ban_for_an_empty_deny_file() {
 }
 
 #[test]
+fn an_empty_deny_file_lifts_no_ban_that_remains_elsewhere_in_the_site() {
+    let [bans, empty] = ["deny = ['127.0.0.1']\n", "deny-file = 'DIR/empty'\n"];
+    let route = "[[route]]\nsite = '*'\npath = '/a'\nhsts = 'off'\n";
+    for (old, new, path, expected) in [
+        ([bans, route, ""], [bans, route, empty], "/a", "403"),
+        ([bans, route, bans], [empty, route, bans], "/", "403"),
+        ([bans, "", ""], [bans, route, empty], "/a", "503"),
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("empty"), "").unwrap();
+        let [old, new] = [old, new].map(|it| it.concat());
+        let proxy = PlainProxy::start(directory.path(), "to = 'respond:200'");
+        let main = fs::read_to_string(&proxy.file).unwrap();
+        replace(&proxy.file, format!("{main}\n{old}"));
+        proxy.command(&["reload"]).success();
+        let new = new.replace("DIR", directory.path().to_str().unwrap());
+        replace(&proxy.file, format!("{main}\n{new}"));
+        wait::eventually("the empty file is reported", || {
+            assert_ne!(status(&proxy, path), "200", "{new}");
+            findings(&proxy).contains("empty: it is empty")
+        });
+        assert_eq!(status(&proxy, path), expected, "{new}");
+    }
+}
+
+#[test]
 fn new_contents_do_not_open_a_destination_that_waits_to_be_replaced() {
     let directory = tempfile::tempdir().unwrap();
     let office = directory.path().join("office");
