@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use super::names::NameChanges;
 use super::version::Version;
 use crate::config::{
-    AuthService, Change, Config, Destination, ListenerKind, Network, RouteOrder, RouteRule,
-    SiteSettings,
+    Change, Config, Destination, ListenerKind, Network, RouteOrder, RouteRule, SiteSettings,
 };
 use crate::file_loader::{Flaw, Unusable};
 
@@ -121,13 +120,6 @@ impl Comparison<'_> {
                 new.clone_from(old);
             }
         }
-        if let (Some(service), Some(old_service)) = (&new.forward_auth, &old.forward_auth)
-            && lacked_by(self.edited, service).iter().any(|it| self.is_awaited(it))
-            && lacked_by(self.previous, old_service).is_empty()
-            && service.destination != old_service.destination
-        {
-            new.forward_auth.clone_from(&old.forward_auth);
-        }
         let was_open = old.allow.iter().flatten().any(is_everybody);
         if !was_open && self.replaces_list(&allowed(&new), &allowed(old)) {
             new.allow.clone_from(&old.allow);
@@ -237,12 +229,6 @@ fn revoked(settings: &SiteSettings) -> List<'_> {
 
 fn is_everybody(network: &Network) -> bool {
     network.contains(Ipv4Addr::UNSPECIFIED.into()) && network.contains(Ipv4Addr::BROADCAST.into())
-}
-
-/// Returns the files that the upstream of an authentication service has to do without.
-fn lacked_by<'a>(version: &'a Version<'_>, service: &AuthService) -> &'a [PathBuf] {
-    let Destination::Upstream(name) = &service.destination else { return &[] };
-    version.upstream(name).map_or(&[], |it| &it.lacked)
 }
 
 /// Whether a usable file that both versions name has changed.

@@ -67,7 +67,9 @@ to = 'u'; [[upstream]]; servers = ['https://c']; tls-ca = '/bad' | waits
 to = 'u'; [[upstream]]; servers = ['https://b'] | \
 to = 'u'; [[upstream]]; servers = ['https://b']; tls-ca = '/bad'; tls-name = 'c' | applies
 forward-auth = 'http://c/' | \
-forward-auth = 'u/'; [[upstream]]; servers = ['https://c']; tls-ca = '/bad' | waits
+forward-auth = 'u/'; [[upstream]]; servers = ['https://c']; tls-ca = '/bad' | applies
+forward-auth = 'u/'; [[upstream]]; servers = ['https://b']; tls-ca = '/ok' | \
+forward-auth = 'u/'; [[upstream]]; servers = ['https://b']; tls-ca = '/bad' | waits
 forward-auth = 'u/'; [[upstream]]; servers = ['https://b'] | \
 forward-auth = 'u/'; [[upstream]]; servers = ['https://c']; tls-ca = '/bad' | applies
 ";
