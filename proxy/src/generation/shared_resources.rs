@@ -66,7 +66,7 @@ pub(crate) struct SharedResources {
 #[derive(Clone, Copy)]
 pub(crate) enum Required {
     /// For an upgrade from a process that does not report which files it has. Roots are exempt,
-    /// because that process runs without them too.
+    /// because that process has no earlier contents of a directory.
     AllFiles,
     /// A site that can complete a handshake, or a passthrough.
     OneSite,
@@ -146,15 +146,15 @@ impl SharedResources {
         let exposed = files::ExposedFiles::new(config);
         let (sites, staples) =
             self.sites(&mut loader, config, &upstreams, &passwords, &exposed, &mut errors)?;
-        let is_enough = match required {
+        let error = match required {
             Required::AllFiles => {
                 errors.retain(|error| !is_missing_root(error));
-                false
+                errors.pop().map(|it| StartError::UpgradeWithoutInventory(Box::new(it)))
             }
-            Required::OneSite => has_one_site(&loader, config),
-            Required::Nothing => true,
+            Required::OneSite if !has_one_site(&loader, config) => errors.pop(),
+            Required::OneSite | Required::Nothing => None,
         };
-        if !is_enough && let Some(error) = errors.pop() {
+        if let Some(error) = error {
             return Err(error);
         }
         let CertificateLoader {
@@ -538,7 +538,10 @@ mod tests {
             ));
             match resources.generation(&config.unwrap(), None, Required::AllFiles) {
                 Ok(_) => assert!(is_accepted),
-                Err(error) => assert!(!is_accepted && error.to_string().contains("users")),
+                Err(error) => {
+                    let text = error.to_string();
+                    assert!(!is_accepted && text.contains("users") && text.contains("restart"));
+                }
             }
         }
     }

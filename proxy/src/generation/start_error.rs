@@ -156,6 +156,13 @@ pub enum StartError {
         /// The file and the cause.
         reason: String,
     },
+    /// The new process of an upgrade can't use a file, and the running one is too old to report
+    /// whether it can.
+    #[error(
+        "the running process is too old to report whether it still has this file's contents: \
+         repair the file and upgrade again, or restart with this result: {0}"
+    )]
+    UpgradeWithoutInventory(Box<Self>),
     /// TLS can't be set up.
     #[error("TLS: {0}")]
     Tls(rustls::Error),
@@ -200,6 +207,7 @@ impl StartError {
                 | Self::ControlChanged
                 | Self::EmptyInclude { .. }
                 | Self::Upgrade { .. }
+                | Self::UpgradeWithoutInventory(_)
         )
     }
 }
