@@ -28,11 +28,15 @@ make_directories() {
     done <"/usr/lib/tmpfiles.d/$package.conf"
 }
 
+children_of() {
+    grep -ls "^PPid:.$1$" /proc/[0-9]*/status | cut -d / -f 3
+}
+
 # Succeeds if a serving process of service $1 runs a binary that the package has replaced.
 is_outdated() {
     processes=$(systemctl show --property=MainPID --value "$1.service")
     if [ "$1" = hsm-engine ]; then
-        processes=$(grep -ls "^PPid:.$processes$" /proc/[0-9]*/status | cut -d / -f 3)
+        processes=$(children_of "$processes")
     fi
     for process in $processes; do
         case $(readlink "/proc/$process/exe") in
@@ -44,8 +48,15 @@ is_outdated() {
 
 # Upgrades service $1 to the new binary without downtime. On failure, the old one keeps running.
 hand_over() {
+    main=$(systemctl show --property=MainPID --value "$1.service")
     systemctl kill --signal=USR2 --kill-who=main "$1.service" || return 1
-    for _ in $(seq 200); do
+    for poll in $(seq 200); do
+        # A proxy waits up to 5 s for its workers before it starts the new process. If it has no
+        # child after that, the upgrade has either succeeded or failed.
+        if [ "$1" = hsm-proxy ] && [ "$poll" -gt 30 ] && [ -z "$(children_of "$main")" ]; then
+            ! is_outdated "$1"
+            return
+        fi
         # Check twice: the last engine may fail to start, and be restarted from the old binary.
         is_outdated "$1" || { sleep 1 && is_outdated "$1"; } || return 0
         sleep 0.2

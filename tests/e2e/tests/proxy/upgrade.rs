@@ -167,6 +167,38 @@ fn sigterm_during_an_upgrade_also_stops_the_new_process() {
 }
 
 #[test]
+fn the_installer_stops_waiting_for_a_new_process_that_has_exited() {
+    let script = include_str!("../../../../deploy/packaging/after-install.sh");
+    let (functions, _) = script.split_once("\nmake_users\n").unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let [program, file] = ["hsm-proxy", "proxy.toml"].map(|name| directory.path().join(name));
+    let [plain] = address::free();
+    let site = "[[site]]\nhost = '*'\nplain = 'serve'\nto = 'respond:200'";
+    replace(&file, format!("[proxy]\nplain-listen = ['{plain}']\nworkers = 1\n{site}"));
+    let install = |source: &std::path::Path| {
+        run(Command::new("install").arg(source).arg(&program)).success();
+    };
+    install(&binary("hsm-proxy"));
+    let proxy =
+        hsm_e2e::Program::start(Command::new(&program).args(["run", "--config"]).arg(&file));
+    wait::eventually("the proxy handles signals", || {
+        run(Command::new(binary("hsm-proxy")).args(["reload", "--config"]).arg(&file)).code
+            == Some(0)
+    });
+    install("/bin/false".as_ref());
+    let functions = functions.replace("/usr/bin", directory.path().to_str().unwrap());
+    let pid = proxy.pid().as_raw_nonzero();
+    let script = format!(
+        "{functions}
+        systemctl() {{ if [ $1 = show ]; then echo {pid}; else kill -USR2 {pid}; fi; }}
+        sleep() {{ echo poll; command sleep $1; }}
+        renew hsm-proxy"
+    );
+    let output = run(Command::new("sh").args(["-c", &script]));
+    assert!(output.code == Some(1) && output.stdout.lines().count() < 200, "{output:?}");
+}
+
+#[test]
 fn a_service_manager_may_hold_the_socket() {
     let curl = tool::require("curl");
     let stack = Stack::start();
