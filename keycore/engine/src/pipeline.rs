@@ -141,8 +141,14 @@ fn for_failover(
     audit: &AuditData,
     mut refusal: Refusal,
 ) -> Refusal {
+    // No other engine has the upload that these requests continue.
+    let is_upload = matches!(
+        request,
+        Request::BackupChunk(_) | Request::BackupEnd(_) | Request::BackupEndBy(_)
+    );
     if refusal.code == RefusalCode::AuditUnavailable
         && request.row().repeat != Repeat::Safe
+        && !is_upload
         && audit.user.is_some()
         && engine.is_shared()
     {

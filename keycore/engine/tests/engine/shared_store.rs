@@ -77,6 +77,7 @@ fn a_full_disk_sends_a_change_that_cannot_be_repeated_to_another_machine() {
     full.audit.broken.store(true, Ordering::SeqCst);
     assert_eq!(remote.refused(&DeleteKey { key }), RefusalCode::ReadOnly);
     assert_eq!(remote.refused(&sign(key)), RefusalCode::AuditUnavailable);
+    assert_eq!(remote.refused(&keycore_wire::BackupEnd), RefusalCode::AuditUnavailable);
     local.call(&DeleteKey { key }).unwrap();
 }
 
