@@ -38,6 +38,10 @@ impl Freshness {
             Err(ReplyError::Refused(refusal)) if refusal.code == RefusalCode::UnknownOperation => {
                 (Self::Current, UNSUPPORTED_TTL)
             }
+            // The queue of hanging workers fills up, and the engine then refuses the check.
+            Err(ReplyError::Refused(refusal)) if refusal.code == RefusalCode::Overloaded => {
+                (Self::Failing, CURRENT_TTL)
+            }
             // The read will get the same refusal, which is handled then.
             Ok(_) | Err(_) => (Self::Current, CURRENT_TTL),
         }

@@ -423,14 +423,20 @@ fn fails_over_from_a_machine_whose_disk_hangs_but_waits_for_a_slow_device() {
         Request::StoreHealth(_) => Action::contact(false),
         _ => Action::Reply,
     };
+    let full_queue = |request: &Request<'_>| match request {
+        Request::TlsSign(_) => Action::Ignore,
+        Request::StoreHealth(_) => Action::Refuse(RefusalCode::Overloaded),
+        _ => Action::Reply,
+    };
     let slow_device = |request: &Request<'_>| match request {
         Request::TlsSign(_) => Action::Delay(Duration::from_millis(5_500)),
         Request::StoreHealth(_) => Action::contact(true),
         _ => Action::Reply,
     };
-    let scripts: [fn(&Request<'_>) -> Action; 3] = [hanging_login, hanging_read, slow_device];
+    let scripts: [fn(&Request<'_>) -> Action; 4] =
+        [hanging_login, hanging_read, full_queue, slow_device];
     let clients = scripts.map(|script| std::thread::spawn(move || near_or_far(script)));
-    assert_eq!(clients.map(|client| client.join().unwrap()), [1, 1, 0]);
+    assert_eq!(clients.map(|client| client.join().unwrap()), [1, 1, 1, 0]);
 }
 
 #[test]
