@@ -100,6 +100,7 @@ impl NewConnection {
             }
             let _ = shared.quic.poll_packets(cx);
             if shared.quic.poll_refused(cx).is_ready() {
+                shared.client.recorder.record_refused_connection();
                 shared.fail(&TOO_MUCH_UNREAD);
                 return Poll::Ready(Err(TOO_MUCH_UNREAD));
             }

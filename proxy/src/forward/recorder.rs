@@ -134,6 +134,10 @@ impl Recorder {
         self.metrics.shortages.record(Shortage::UploadMemory(site.into()));
     }
 
+    pub(super) fn record_refused_connection(&self) {
+        self.metrics.shortages.record(Shortage::Http3Memory);
+    }
+
     /// Renders the metrics page.
     #[cfg(test)]
     pub(crate) fn rendered_metrics(&self) -> String {

@@ -27,6 +27,8 @@ pub(crate) enum Shortage {
     Signatures(Box<str>),
     /// For the waiting uploads of the site with this name.
     UploadMemory(Box<str>),
+    /// For HTTP/3 data that belongs to no upload.
+    Http3Memory,
 }
 
 /// The latest occurrence of each shortage.
@@ -87,6 +89,11 @@ impl Shortage {
                 Kind::UploadMemory,
                 site,
                 "uploads that wait for its upstream hold too much memory, so the newest get 503",
+            ),
+            Self::Http3Memory => Finding::critical(
+                Kind::UploadMemory,
+                "proxy.http3",
+                "unread data holds too much memory, so the connections with the most are closed",
             ),
             Self::Signatures(site) => Finding::critical(
                 Kind::Overload,
