@@ -176,7 +176,11 @@ impl Future for Upload {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut std::task::Context<'_>) -> Poll<()> {
         self.writer.take_if(|writer| writer.poll(cx, |_| {}).is_ready());
-        if self.writer.is_some() { Poll::Pending } else { Poll::Ready(()) }
+        let Some(writer) = &mut self.writer else { return Poll::Ready(()) };
+        if writer.is_blocked() {
+            writer.body_mut().pause();
+        }
+        Poll::Pending
     }
 }
 

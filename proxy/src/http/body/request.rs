@@ -18,7 +18,6 @@ use super::stall::StallTimer;
 use super::{Backlog, BodyError, ClientBody, ContinueGate, SendBuffer};
 use crate::http::headers;
 use crate::http::respond::ForwardError;
-use crate::pace::MIN_CHUNK;
 use crate::peers::send_queue::SendQueue;
 use crate::uploads::{Charge, stream_window};
 
@@ -44,6 +43,9 @@ const MAX_UNREAD_LEN: u64 = 1 << 20;
 
 /// The usual unread bytes of an HTTP/1 upload that waits: the kernel's buffer, and hyper's.
 const HTTP1_UNREAD_LEN: u64 = 256 * 1024;
+
+/// The buffers of an HTTP/2 connection to an upstream. An upload usually has its own.
+const HTTP2_CONNECTION_LEN: usize = 48 * 1024;
 
 /// A client's request body on its way to an upstream.
 pub(crate) struct RequestBody(Option<Box<Stream>>);
@@ -377,17 +379,17 @@ impl Stream {
     fn update_charge(&self) {
         let progress = &self.progress;
         let Some(charge) = progress.charge.get() else { return };
-        // Short messages need no system call.
-        if progress.max - self.remaining < MIN_CHUNK as u64 {
-            return;
+        if progress.awaits_client.get() {
+            return charge.set_unsent(0);
         }
-        let mut bytes = progress.send_queue.borrow().as_ref().map_or(0, |queue| queue.unsent());
-        if !progress.awaits_client.get() {
-            bytes += progress.unsent.borrow().as_ref().map_or(0, SendBuffer::len);
-            if let Some(body) = progress.incoming.borrow().as_ref().filter(|it| it.is_http1()) {
-                let left = body.size_hint().upper().unwrap_or(u64::MAX);
-                bytes += left.min(HTTP1_UNREAD_LEN).min(stream_window().into()) as usize;
-            }
+        let mut bytes = match &*progress.send_queue.borrow() {
+            Some(queue) => queue.unsent(),
+            None => HTTP2_CONNECTION_LEN,
+        };
+        bytes += progress.unsent.borrow().as_ref().map_or(0, SendBuffer::len);
+        if let Some(body) = progress.incoming.borrow().as_ref().filter(|it| it.is_http1()) {
+            let left = body.size_hint().upper().unwrap_or(u64::MAX);
+            bytes += left.min(HTTP1_UNREAD_LEN).min(stream_window().into()) as usize;
         }
         charge.set_unsent(bytes);
     }

@@ -35,6 +35,10 @@ static CHUNK: [u8; 16_001] = {
     chunk
 };
 
+/// HTTP/2 upstreams with the windows of nginx and Node, and with those of Go's server.
+const SMALL_WINDOW: Upstream = Upstream::Http2 { window: 65_535 };
+const LARGE_WINDOW: Upstream = Upstream::Http2 { window: 1 << 20 };
+
 /// The clients count as blocked after this time. If it is too short, a test is only weaker.
 const QUIET_TIME: Duration = Duration::from_secs(1);
 
@@ -53,7 +57,9 @@ enum Protocol {
 enum Upstream {
     Http1,
     /// The proxy keeps the start of each body, in case the upstream refuses its stream.
-    Http2,
+    Http2 {
+        window: u32,
+    },
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -88,6 +94,8 @@ struct Outcome {
     has_finding: bool,
     /// The peak of the proxy's heap and stacks, and of its sockets' buffers.
     peak_mib: u64,
+    /// The same without the sockets.
+    process_peak_mib: u64,
 }
 
 #[test]
@@ -105,8 +113,10 @@ fn waiting_uploads_complete_one_at_a_time_and_block_no_page() {
 fn uploads_beyond_the_cap_get_503_unless_they_are_buffered() {
     raise_open_files();
     let stack = Stack::start();
-    for protocol in [Protocol::Http2, Protocol::Http3] {
-        let outcome = run(&stack, Load { protocol, ..LOAD });
+    for load in
+        [LOAD, Load { protocol: Protocol::Http3, ..LOAD }, Load { upstream: SMALL_WINDOW, ..LOAD }]
+    {
+        let outcome = run(&stack, load);
         assert!((200..400).contains(&outcome.arrived) && outcome.has_finding, "{outcome:?}");
     }
     assert_eq!(run(&stack, Load { is_buffered: true, ..LOAD }).arrived, 400);
@@ -158,6 +168,11 @@ fn http3_data_that_belongs_to_no_upload_counts_against_the_cap() {
             }
             other => panic!("{other}"),
         }
+        let start = std::time::Instant::now();
+        while !readiness(admin).await.unwrap().contains("upload-memory") {
+            assert!(start.elapsed() < PAGE_TIMEOUT, "there is no finding");
+            sleep(Duration::from_millis(50)).await;
+        }
     });
 }
 
@@ -171,7 +186,8 @@ fn a_thousand_waiting_uploads_stay_within_the_memory_limit() {
         for protocol in [Protocol::Http2, Protocol::Http3] {
             for (upstream, connections, is_buffered) in [
                 (Upstream::Http1, 10, false),
-                (Upstream::Http2, 10, false),
+                (SMALL_WINDOW, 10, false),
+                (LARGE_WINDOW, 10, false),
                 (Upstream::Http1, 100, false),
                 (Upstream::Http1, 10, true),
             ] {
@@ -181,7 +197,9 @@ fn a_thousand_waiting_uploads_stay_within_the_memory_limit() {
                 let outcome = run(&stack, load);
                 let expected = if is_buffered { 1000 } else { 200 };
                 // As the manual states, 1,000 requests at once may need more than 64 MiB.
-                if outcome.peak_mib >= memory_mib.max(128) || outcome.arrived < expected {
+                let fits = outcome.peak_mib < memory_mib.max(128)
+                    && outcome.process_peak_mib < memory_mib.max(96);
+                if !fits || outcome.arrived < expected {
                     failures.push((load, outcome));
                 }
             }
@@ -244,12 +262,20 @@ fn run(stack: &Stack, load: Load) -> Outcome {
         (arrived, has_finding)
     });
     let mut peak_kib = 0;
+    let mut process_peak_kib = 0;
     while !clients.is_finished() {
-        peak_kib = peak_kib.max(anonymous_kib(pid) + socket_kib(address, upstream));
+        let process_kib = anonymous_kib(pid);
+        process_peak_kib = process_peak_kib.max(process_kib);
+        peak_kib = peak_kib.max(process_kib + socket_kib(address, upstream));
         std::thread::sleep(Duration::from_millis(100));
     }
     let (arrived, has_finding) = runtime.block_on(clients).unwrap();
-    let outcome = Outcome { arrived, has_finding, peak_mib: peak_kib >> 10 };
+    let outcome = Outcome {
+        arrived,
+        has_finding,
+        peak_mib: peak_kib >> 10,
+        process_peak_mib: process_peak_kib >> 10,
+    };
     println!("{load:?}: {outcome:?}");
     outcome
 }
@@ -305,7 +331,7 @@ fn start_proxy(
     let [address] = address::free();
     let to = match load.upstream {
         Upstream::Http1 => format!("http://{upstream}"),
-        Upstream::Http2 => format!("h2c://{upstream}"),
+        Upstream::Http2 { .. } => format!("h2c://{upstream}"),
     };
     let mut text = configuration(stack, &directory.join("localhost.pem"), address, &to);
     text += &format!("buffer-requests = {}\n{site_settings}", load.is_buffered);
@@ -325,16 +351,16 @@ async fn serve(listener: TcpListener, upstream: Upstream, readers: Arc<Semaphore
         let readers = Arc::clone(&readers);
         match upstream {
             Upstream::Http1 => tokio::spawn(answer(BufReader::new(stream), readers)),
-            Upstream::Http2 => tokio::spawn(serve_http2(stream, readers)),
+            Upstream::Http2 { window } => tokio::spawn(serve_http2(stream, window, readers)),
         };
     }
 }
 
-/// Serves a connection with the windows and the stream limit of Go's server.
-async fn serve_http2(stream: TcpStream, readers: Arc<Semaphore>) -> Result<()> {
+/// Serves a connection with the stream limit of Go's server.
+async fn serve_http2(stream: TcpStream, window: u32, readers: Arc<Semaphore>) -> Result<()> {
     stream.set_nodelay(true)?;
     let mut builder = h2::server::Builder::new();
-    builder.initial_window_size(1 << 20).initial_connection_window_size(1 << 20);
+    builder.initial_window_size(window).initial_connection_window_size(window);
     let mut connection = builder.max_concurrent_streams(250).handshake(stream).await?;
     while let Some((request, respond)) = connection.accept().await.transpose()? {
         tokio::spawn(answer_http2(request.into_body(), respond, Arc::clone(&readers)));
