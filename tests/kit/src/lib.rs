@@ -7,6 +7,7 @@
 //! * [`address`], [`wait`]: reserved ports, and polling with a timeout
 //! * [`engines`]: configuration, sockets, pid files and first users of local engines
 //! * `fake_engine` (feature `fake-engine`): the engine's side of the wire protocol
+//! * [`CpuQuota`]: the CPU limit of a container
 //! * [`DelayRelay`]: a slow or distant engine
 //! * [`Etcd`], [`PostgresServer`]: shared stores
 //! * [`device`]: SoftHSM, a TPM, a network HSM and a faulty token, and their link
@@ -48,6 +49,7 @@ mod orphan;
 mod packet_link;
 mod postgres;
 mod program;
+mod quota;
 pub mod tool;
 pub mod wait;
 
@@ -63,6 +65,7 @@ pub use orphan::Orphan;
 pub use packet_link::{LinkShape, PacketLink};
 pub use postgres::PostgresServer;
 pub use program::{CommandOutput, Program, binaries, binary, link_program, run};
+pub use quota::CpuQuota;
 
 /// Returns the size of a long test: `full` if `HSM_TEST_FULL` is set, and otherwise `sample`.
 pub fn sample_or_full<T>(sample: T, full: T) -> T {

@@ -5,7 +5,6 @@
 mod cell;
 mod engines;
 mod generator;
-mod quota;
 mod report;
 mod server;
 mod trial;
@@ -14,12 +13,12 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use hsm_e2e::tool;
+use hsm_hosts::CpuQuota;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::testbed::matrix;
 use cell::{Cell, Connections, Disturbance, Key, Tool};
 use engines::Engines;
-use quota::{CpuQuota, Share};
 use server::Server;
 
 /// The servers then use 0.75 cores, which leaves the clients enough on a machine with two.
@@ -88,9 +87,10 @@ impl Lane {
     /// Runs the cell with the proxy, and with nginx until that explains the proxy's failures.
     /// Returns a summary if the cell passes.
     fn check(&self, cell: &Cell) -> io::Result<String> {
-        self.quota.set(Share::OneCore);
+        // The proxy chooses the same defaults as with less than one core, and logs in sooner.
+        self.quota.set_percent(100);
         let proxy = Server::proxy(&self.engines, cell.key, &self.quota);
-        self.quota.set(Share::QuarterCore);
+        self.quota.set_percent(25);
         let ours = trial::run(cell, proxy)?;
 
         let mut summary = ours.counts.to_string();

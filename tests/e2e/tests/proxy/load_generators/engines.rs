@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use hsm_e2e::{Program, run, self_signed, tool};
+use hsm_hosts::CpuQuota;
 use hsm_hosts::engines::{EngineDirectory, UNSEAL_KEY, User};
 use rustix::process::Pid;
 use tempfile::TempDir;
 
 use super::cell::Key;
-use super::quota::CpuQuota;
 use crate::testbed::matrix;
 
 const REPLICAS: [u16; 2] = [0, 1];

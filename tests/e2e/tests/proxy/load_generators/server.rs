@@ -7,13 +7,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use hsm_e2e::{Program, address, run, tool, wait};
-use hsm_hosts::DelayRelay;
+use hsm_hosts::{CpuQuota, DelayRelay};
 use rustix::process::{Signal, kill_process};
 use tempfile::TempDir;
 
 use super::cell::Key;
 use super::engines::Engines;
-use super::quota::CpuQuota;
 use crate::testbed::matrix;
 
 /// A running server. Dropping this kills it.
@@ -62,7 +61,7 @@ impl<'a> Server<'a> {
             engines.key_file(key),
         );
         let program = hsm_e2e::nginx(&tool::require("nginx"), directory.path(), &http, address);
-        quota.add(&program);
+        quota.add(program.pid());
         Self { program, address, engines: None, directory }
     }
 

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use hsm_e2e::{Program, wait};
+use rustix::process::Pid;
+
+use crate::wait;
 
 const ROOT: &str = "/sys/fs/cgroup";
 
@@ -13,14 +15,19 @@ const ROOT: &str = "/sys/fs/cgroup";
 const PERIOD_MICROS: u32 = 100_000;
 
 /// A cgroup. Dropping this removes it, once its processes have exited.
-pub(super) struct CpuQuota {
+#[derive(Debug)]
+pub struct CpuQuota {
     directory: PathBuf,
     version: Version,
 }
 
 impl CpuQuota {
-    /// Creates a cgroup with [`Share::OneCore`].
-    pub(super) fn create() -> Self {
+    /// Creates a cgroup with a quota of one core.
+    ///
+    /// # Panics
+    ///
+    /// Without root, or without the kernel's cpu controller.
+    pub fn create() -> Self {
         let root = Path::new(ROOT);
         let (version, parent) = if root.join("cgroup.controllers").exists() {
             fs::write(root.join("cgroup.subtree_control"), "+cpu")
@@ -36,15 +43,13 @@ impl CpuQuota {
             Version::V1 => quota.write("cpu.shares", 10_240),
             Version::V2 => quota.write("cpu.weight", 1000),
         }
-        quota.set(Share::OneCore);
+        quota.set_percent(100);
         quota
     }
 
-    pub(super) fn set(&self, share: Share) {
-        let micros = match share {
-            Share::OneCore => PERIOD_MICROS,
-            Share::QuarterCore => PERIOD_MICROS / 4,
-        };
+    /// Sets the quota, in percent of one core.
+    pub fn set_percent(&self, percent: u32) {
+        let micros = PERIOD_MICROS / 100 * percent;
         match self.version {
             Version::V1 => self.write("cpu.cfs_quota_us", micros),
             Version::V2 => self.write("cpu.max", micros),
@@ -52,7 +57,7 @@ impl CpuQuota {
     }
 
     /// Returns a command that starts in the cgroup, so that its defaults follow the quota.
-    pub(super) fn wrap(&self, command: &Command) -> Command {
+    pub fn wrap(&self, command: &Command) -> Command {
         let mut shell = Command::new("sh");
         shell.args(["-c", "echo $$ >\"$0\" && exec \"$@\""]);
         shell.arg(self.directory.join("cgroup.procs"));
@@ -61,8 +66,8 @@ impl CpuQuota {
     }
 
     /// Moves a running process into the cgroup.
-    pub(super) fn add(&self, program: &Program) {
-        self.write("cgroup.procs", program.pid().as_raw_pid().unsigned_abs());
+    pub fn add(&self, process: Pid) {
+        self.write("cgroup.procs", process.as_raw_pid().unsigned_abs());
     }
 
     fn write(&self, file: &str, value: u32) {
@@ -82,14 +87,7 @@ impl Drop for CpuQuota {
     }
 }
 
-#[derive(Clone, Copy)]
-pub(super) enum Share {
-    /// For starting: the programs choose the same defaults as with less, and log in sooner.
-    OneCore,
-    QuarterCore,
-}
-
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 enum Version {
     V1,
     V2,
