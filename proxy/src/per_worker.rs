@@ -8,6 +8,8 @@ use http::HeaderValue;
 thread_local! {
     /// The number of this thread's worker, and the number of workers.
     static WORKER: Cell<(usize, usize)> = const { Cell::new((0, 1)) };
+
+    static REQUESTS: Cell<u32> = const { Cell::new(0) };
 }
 
 /// One value for each worker that has asked for it. The worker allocates it, and mimalloc keeps the
@@ -46,6 +48,16 @@ impl<T> Default for PerWorker<T> {
 /// Declares that the calling thread is worker `number` of `workers`.
 pub(crate) fn register(number: usize, workers: usize) {
     WORKER.set((number, workers));
+}
+
+/// Counts a request that the calling worker has begun.
+pub(crate) fn count_request() {
+    REQUESTS.set(REQUESTS.get().wrapping_add(1));
+}
+
+/// Returns the number of those requests, which wraps around.
+pub(crate) fn requests() -> u32 {
+    REQUESTS.get()
 }
 
 /// Copies a header value. A clone would share its reference count.

@@ -474,6 +474,7 @@ pub(crate) struct InFlight(Arc<Activity>);
 
 impl InFlight {
     pub(super) fn begin(activity: &Arc<Activity>, has_body: bool) -> Self {
+        crate::per_worker::count_request();
         if !activity.served.swap(true, Relaxed) {
             activity.first.notify_waiters();
         }

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
 use super::listener::BACKLOG;
+use crate::per_worker;
 
 #[cfg(test)]
 mod simulation;
@@ -18,9 +18,9 @@ mod simulation;
 const MIN_BATCH: u32 = 8;
 const MAX_BATCH: u32 = 64;
 
-/// A turn admits one more connection for so much CPU time, so that requests on open connections
-/// can't starve new ones. It is several times the cost of a handshake, or batches would only grow.
-const CPU_TIME_PER_CONNECTION: Duration = Duration::from_millis(2);
+/// A turn admits one more connection for so many requests, so that open connections can't starve
+/// new ones. Their cost must not count: expensive requests would admit more than the worker serves.
+const REQUESTS_PER_CONNECTION: u32 = 16;
 
 /// How often the length of the kernel's queue is adjusted.
 pub(super) const PERIOD: Duration = Duration::from_secs(1);
@@ -91,11 +91,10 @@ impl Batches {
 
     /// Lets all other tasks run, and starts a new batch.
     pub(super) async fn next_turn(&mut self) {
-        let before = thread_cpu_time();
+        let before = per_worker::requests();
         yield_now().await;
-        let turn = thread_cpu_time().saturating_sub(before);
-        let earned = turn.div_duration_f32(CPU_TIME_PER_CONNECTION) as u32;
-        self.size = MIN_BATCH.saturating_add(earned).min(MAX_BATCH);
+        let requests = per_worker::requests().wrapping_sub(before);
+        self.size = (MIN_BATCH + requests / REQUESTS_PER_CONNECTION).min(MAX_BATCH);
         self.accepted = 0;
     }
 }
@@ -161,13 +160,35 @@ impl Backlog {
     }
 }
 
-fn thread_cpu_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
-}
-
 #[cfg(test)]
 mod tests {
+    use rustix::time::{ClockId, clock_gettime};
+    use tokio::task::{LocalSet, spawn_local};
+
     use super::*;
+
+    /// Returns the size of the batch after a turn with requests that each need this CPU time.
+    async fn batch_after(requests: u32, cost: Duration) -> u32 {
+        let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
+        let serve = async move {
+            let end = cpu_time() + requests * cost;
+            (0..requests).for_each(|_| per_worker::count_request());
+            while cpu_time() < end {}
+        };
+        let accept = async {
+            let mut batches = Batches::new();
+            spawn_local(serve);
+            batches.next_turn().await;
+            batches.size
+        };
+        LocalSet::new().run_until(accept).await
+    }
+
+    #[tokio::test]
+    async fn batches_grow_with_the_number_of_requests_and_not_with_their_cost() {
+        assert_eq!(batch_after(MIN_BATCH, Duration::from_millis(5)).await, MIN_BATCH);
+        assert_eq!(batch_after(10_000, Duration::ZERO).await, MAX_BATCH);
+    }
 
     /// A worker that is behind.
     struct Worker {
