@@ -50,6 +50,29 @@ pub struct SendState {
 ///
 /// If the descriptor is not that of a TCP socket.
 pub fn send_state(socket: RawFd) -> io::Result<SendState> {
+    let info = tcp_info(socket)?;
+    Ok(SendState {
+        acknowledged: info.tcpi_bytes_acked,
+        is_empty: info.tcpi_unacked == 0 && info.tcpi_notsent_bytes == 0,
+        congestion_window: u64::from(info.tcpi_snd_cwnd) * u64::from(info.tcpi_snd_mss),
+        unsent: info.tcpi_notsent_bytes,
+        since_last_ack: Duration::from_millis(info.tcpi_last_ack_recv.into()),
+        rtt: Duration::from_micros(info.tcpi_rtt.into()),
+        quiet: Duration::from_millis(info.tcpi_last_data_sent.max(info.tcpi_last_ack_recv).into()),
+    })
+}
+
+/// Returns how many connections of a listening TCP socket wait to be accepted.
+///
+/// # Errors
+///
+/// If the socket is not a TCP socket.
+pub fn accept_queue_length(listener: impl AsFd) -> io::Result<u32> {
+    // Linux reuses this field for a listening socket. `ss` shows it as `Recv-Q`.
+    Ok(tcp_info(listener.as_fd().as_raw_fd())?.tcpi_unacked)
+}
+
+fn tcp_info(socket: RawFd) -> io::Result<libc::tcp_info> {
     // SAFETY: all fields of `tcp_info` are integers.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
     let mut len = size_of_val(&info) as libc::socklen_t;
@@ -60,13 +83,5 @@ pub fn send_state(socket: RawFd) -> io::Result<SendState> {
     {
         return Err(io::Error::last_os_error());
     }
-    Ok(SendState {
-        acknowledged: info.tcpi_bytes_acked,
-        is_empty: info.tcpi_unacked == 0 && info.tcpi_notsent_bytes == 0,
-        congestion_window: u64::from(info.tcpi_snd_cwnd) * u64::from(info.tcpi_snd_mss),
-        unsent: info.tcpi_notsent_bytes,
-        since_last_ack: Duration::from_millis(info.tcpi_last_ack_recv.into()),
-        rtt: Duration::from_micros(info.tcpi_rtt.into()),
-        quiet: Duration::from_millis(info.tcpi_last_data_sent.max(info.tcpi_last_ack_recv).into()),
-    })
+    Ok(info)
 }

@@ -90,7 +90,9 @@ impl Worker {
                     if is_batch_full || is_short {
                         let departed = listener_info.departures.get();
                         let totals = Totals { accepted: total_accepted, departed };
-                        self.resize(&listener, backlog.update(totals, Instant::now()));
+                        let workers = self.shared.engine_status.workers();
+                        let queued = || listener::queued(&listener, workers);
+                        self.resize(&listener, backlog.update(totals, queued, Instant::now()));
                     }
                     if is_batch_full {
                         batches.next_turn().await;

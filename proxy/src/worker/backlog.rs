@@ -30,11 +30,15 @@ const MAX_ACCEPTED_PER_DEPARTURE: u64 = 10;
 
 /// The consecutive lossy periods that shorten the queue. Clients also leave for a while at the end
 /// of a burst, and after a short queue has cost them time. Neither is an overload.
-const MIN_LOSSY_PERIODS: u32 = 3;
+const MIN_LOSSY_PERIODS: u32 = 2;
+
+/// A queue is draining if a period leaves less than this share of it. The clients that leave then
+/// belong to a flood that has ended, and dropping SYNs would only harm the patient ones.
+const DRAINING_SHARE: f32 = 0.95;
 
 /// The wait in a shortened queue. A client whose SYN was dropped sends it again each second, so it
 /// may enter the queue with only a second of its timeout left.
-const SHORT_WAIT: Duration = Duration::from_millis(400);
+const SHORT_WAIT: Duration = Duration::from_secs(1);
 
 /// A shorter queue could run empty in one turn.
 const MIN_LENGTH: u32 = MAX_BATCH;
@@ -53,6 +57,8 @@ pub(super) struct Backlog {
     length: u32,
     /// The start of the current period, and the totals at that time.
     period: (Instant, Totals),
+    /// The connections that were in the queue at that time.
+    queued: u32,
     was_empty: bool,
     lossy_periods: u32,
 }
@@ -104,6 +110,7 @@ impl Backlog {
         Self {
             length: BACKLOG,
             period: (now, Totals::default()),
+            queued: 0,
             was_empty: true,
             lossy_periods: 0,
         }
@@ -125,8 +132,13 @@ impl Backlog {
         self.grow_to(BACKLOG)
     }
 
-    /// Adjusts the length if a period has passed.
-    pub(super) fn update(&mut self, totals: Totals, now: Instant) -> Option<Resize> {
+    /// Adjusts the length if a period has passed. `queued` returns the connections in the queue.
+    pub(super) fn update(
+        &mut self,
+        totals: Totals,
+        queued: impl FnOnce() -> u32,
+        now: Instant,
+    ) -> Option<Resize> {
         let (since, earlier) = self.period;
         let period = now - since;
         if period < PERIOD {
@@ -136,7 +148,11 @@ impl Backlog {
         let was_empty = std::mem::take(&mut self.was_empty);
         let accepted = totals.accepted - earlier.accepted;
         let departed = totals.departed - earlier.departed;
-        if was_empty || departed * MAX_ACCEPTED_PER_DEPARTURE < accepted {
+        // A queue that has just been shortened loses its excess even in a flood.
+        let queued_before = self.queued.min(self.length);
+        self.queued = queued();
+        let is_draining = (self.queued as f32) < queued_before as f32 * DRAINING_SHARE;
+        if was_empty || is_draining || departed * MAX_ACCEPTED_PER_DEPARTURE < accepted {
             self.lossy_periods = 0;
             // Only a longer queue can show whether the clients have become patient.
             return self.grow_to(2 * self.length);
@@ -194,13 +210,15 @@ mod tests {
     struct Worker {
         backlog: Backlog,
         totals: Totals,
+        queued: u32,
         now: Instant,
     }
 
     impl Worker {
         fn new() -> Self {
             let now = Instant::now();
-            let mut worker = Self { backlog: Backlog::new(now), totals: Totals::default(), now };
+            let backlog = Backlog::new(now);
+            let mut worker = Self { backlog, totals: Totals::default(), queued: 3000, now };
             assert_eq!(worker.accept_for(PERIOD, 8, 0), None);
             worker
         }
@@ -209,7 +227,7 @@ mod tests {
             self.totals.accepted += served + departed;
             self.totals.departed += departed;
             self.now += time;
-            self.backlog.update(self.totals, self.now)
+            self.backlog.update(self.totals, || self.queued, self.now)
         }
     }
 
@@ -233,21 +251,30 @@ mod tests {
     }
 
     #[test]
+    fn a_queue_that_drains_after_a_flood_is_not_shortened() {
+        let mut worker = Worker::new();
+        for _ in 0..6 {
+            worker.queued -= 400;
+            assert_eq!(worker.accept_for(PERIOD, 130, 430), None);
+        }
+    }
+
+    #[test]
     fn the_queue_is_short_only_while_clients_leave() {
         let mut worker = Worker::new();
-        for expected in [None, None, Some(Resize::Shrink(MIN_LENGTH))] {
+        for expected in [None, Some(Resize::Shrink(MIN_LENGTH))] {
             assert_eq!(worker.accept_for(PERIOD, 0, 900), expected);
         }
-        assert_eq!(worker.accept_for(PERIOD, 500, 200), Some(Resize::Shrink(200)));
+        assert_eq!(worker.accept_for(PERIOD, 500, 200), Some(Resize::Shrink(500)));
         let growth: Vec<_> = std::iter::from_fn(|| worker.accept_for(PERIOD, 500, 0)).collect();
-        assert_eq!(growth.len(), 5);
+        assert_eq!(growth.len(), 4);
         assert_eq!(growth.last(), Some(&Resize::Grow(BACKLOG)));
 
-        for expected in [None, None, Some(Resize::Shrink(200))] {
+        for expected in [None, Some(Resize::Shrink(500))] {
             assert_eq!(worker.accept_for(PERIOD, 500, 200), expected);
         }
         worker.backlog.on_empty();
-        assert_eq!(worker.accept_for(PERIOD, 0, 0), Some(Resize::Grow(400)));
+        assert_eq!(worker.accept_for(PERIOD, 0, 0), Some(Resize::Grow(1000)));
         assert_eq!(worker.backlog.restore(), Some(Resize::Grow(BACKLOG)));
     }
 }

@@ -129,6 +129,13 @@ pub(super) fn set_backlog(listener: &tokio::net::TcpListener, length: u32, worke
     }
 }
 
+/// Returns how many connections wait in a socket's queue for one worker.
+pub(super) fn queued(listener: &tokio::net::TcpListener, workers: usize) -> u32 {
+    let queued = tcp_send_queue::accept_queue_length(listener).unwrap_or_default();
+    let is_shared = !SockRef::from(listener).reuse_port().unwrap_or(false);
+    if is_shared { queued / workers.max(1) as u32 } else { queued }
+}
+
 /// Returns the proxy's address on all connections of this socket. `None` if it can differ: the
 /// socket listens on all addresses, or accepts connections to any address (`IP_TRANSPARENT`).
 pub(crate) fn fixed_local_addr(listener: &tokio::net::TcpListener) -> Option<SocketAddr> {
@@ -190,6 +197,17 @@ mod tests {
             assert_eq!(ports.len(), 3);
             assert!(ports[0] != 0 && ports.iter().all(|&port| port == ports[0]));
         }
+    }
+
+    #[tokio::test]
+    async fn the_kernel_reports_the_connections_that_wait() {
+        let listener = bind_one("127.0.0.1:0".parse().unwrap()).unwrap();
+        let listener = tokio::net::TcpListener::from_std(listener).unwrap();
+        let address = listener.local_addr().unwrap();
+        let _clients = [(); 3].map(|()| std::net::TcpStream::connect(address).unwrap());
+        hsm_hosts::wait::eventually("three are queued", || queued(&listener, 2) == 3);
+        accept(&listener).await.unwrap();
+        assert_eq!(queued(&listener, 2), 2);
     }
 
     #[test]

@@ -116,9 +116,9 @@ impl Simulation {
                 let Some(cost) = simulation.accept(now) else { break };
                 quota -= cost;
                 if simulation.totals.accepted.is_multiple_of(MIN_BATCH.into()) {
-                    simulation
-                        .backlog
-                        .update(simulation.totals, start + Duration::from_millis(now));
+                    let queued = || simulation.queue.len() as u32;
+                    let now = start + Duration::from_millis(now);
+                    simulation.backlog.update(simulation.totals, queued, now);
                 }
             }
         }
@@ -236,18 +236,24 @@ fn flood(factor: f64, round_trip: u64) -> Scenario {
     Scenario { round_trip, patient: 0, disturbance: Disturbance::Flood(factor), during: 0..24_000 }
 }
 
-/// Returns whether a rule loses no patient client to a burst, and keeps 85% in a flood.
+/// Returns a flood of this duration among patient clients.
+fn mixed(seconds: u64) -> Scenario {
+    Scenario { patient: 800, during: 5000..5000 + 1000 * seconds, ..flood(3.0, 0) }
+}
+
+/// Returns whether a rule loses no patient client to a burst, and keeps 85% in a flood. A short
+/// flood must cost no more of them than with nginx's rule, and none may be lost long after any.
 fn passes(rule: Rule) -> bool {
     let bursts = [burst(0), burst(80)].map(|it| Simulation::run(&it, rule).patient_lost);
     let floods = [flood(2.0, 0), flood(5.0, 0), flood(2.3, 80), flood(5.0, 80)]
         .map(|it| Simulation::run(&it, rule).goodput);
-    let mixed = [5000..8000, 5000..20_000].map(|during| {
-        let scenario = Scenario { patient: 800, during, ..flood(3.0, 0) };
-        let outcome = Simulation::run(&scenario, rule);
-        (outcome.patient_lost, outcome.lost_late)
-    });
-    println!("{rule:?}: bursts {bursts:?}, floods {floods:.2?}, both {mixed:?}");
-    bursts == [0, 0] && floods.iter().all(|&goodput| goodput >= 0.85)
+    let [short, long] = [3, 15].map(|seconds| Simulation::run(&mixed(seconds), rule));
+    let losses = [&short, &long].map(|it| (it.patient_lost, it.lost_late));
+    println!("{rule:?}: bursts {bursts:?}, floods {floods:.2?}, both {losses:?}");
+    bursts == [0, 0]
+        && floods.iter().all(|&goodput| goodput >= 0.85)
+        && short.lost_late + long.lost_late == 0
+        && short.patient_lost <= Simulation::run(&mixed(3), Rule::Fixed(BACKLOG)).patient_lost
 }
 
 #[test]
