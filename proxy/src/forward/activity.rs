@@ -208,6 +208,11 @@ impl Activity {
         self.has_streams.store(has_streams, Relaxed);
     }
 
+    /// The start of a connection on which no request has begun, such as a browser's spare one.
+    pub(super) fn unused_since(&self) -> Option<Instant> {
+        (!self.served.load(Relaxed) && !self.is_within_request()).then_some(self.start)
+    }
+
     /// The end of the last request, unless one is in flight or there was none.
     pub(super) fn idle_since(&self) -> Option<Instant> {
         (self.in_flight.load(Relaxed) == 0 && self.served.load(Relaxed))

@@ -86,6 +86,9 @@ pub(super) fn evictable_since(
     protocol: Protocol,
     now: Instant,
 ) -> Option<Instant> {
+    if let Some(start) = activity.unused_since() {
+        return (now - start >= MIN_IDLE_TIME).then_some(start);
+    }
     // This is cheap, whereas `waiting` may ask the kernel what was delivered.
     let last_response = activity.idle_since()?;
     if now - last_response < MIN_IDLE_TIME || activity.reading_deadline() > Some(now) {

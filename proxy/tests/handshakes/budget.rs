@@ -201,6 +201,8 @@ fn silent_sockets_at_the_connection_limit_make_room_for_a_client() {
     config.timeouts.header = Duration::from_secs(3600);
     let proxy = TestProxy::start(config, Signing::Immediate);
     let mut open = Client::new(&proxy).connect("a.example").unwrap();
+    // An idle connection would be evicted.
+    open.stream().write_all(b"GET / HTTP/1.1\r\n").unwrap();
     for address in [proxy.plain.unwrap(), proxy.address()] {
         let silent: Vec<_> = (0..24).map(|_| TcpStream::connect(address).unwrap()).collect();
         proxy.wait_for_metric("hsm_proxy_findings{kind=\"connection-limit\"} 1\n");
@@ -208,17 +210,21 @@ fn silent_sockets_at_the_connection_limit_make_room_for_a_client() {
         drop(silent);
         proxy.wait_for_metric("hsm_proxy_connections 1\n");
     }
-    assert!(get(&mut open, "a.example").starts_with("HTTP/1.1 200"));
+    open.stream().write_all(b"Host: a.example\r\n\r\n").unwrap();
+    let mut status = [0; 12];
+    open.stream().read_exact(&mut status).unwrap();
+    assert_eq!(&status, b"HTTP/1.1 200");
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_client_that_sends_no_request_makes_room_at_the_connection_limit() {
+fn a_client_with_an_incomplete_request_makes_room_at_the_connection_limit() {
     let mut config = config(&[&["a.example"]]);
     config.limits.connections = 1;
     config.timeouts.header = Duration::from_secs(3600);
     let proxy = TestProxy::start(config, Signing::Immediate);
-    let _silent = Client::new(&proxy).connect("a.example").unwrap();
+    let mut slow = Client::new(&proxy).connect("a.example").unwrap();
+    slow.stream().write_all(b"GET / HTTP/1.1\r\n").unwrap();
     let mut next = Client::new(&proxy).hello("a.example");
     next.set_read_timeout(Some(3 * TEST_TIMEOUT)).unwrap();
     next.read_exact(&mut [0]).unwrap();

@@ -61,6 +61,22 @@ fn the_oldest_idle_connection_of_any_version_is_closed() {
     }
 }
 
+/// Browsers open connections in case they need them.
+#[test]
+fn a_connection_that_was_never_used_is_evicted() {
+    for version in VERSIONS {
+        let proxy = start(1, 1, None);
+        block_on(async {
+            let spare = HttpConnection::open(Client::new(&proxy), version, A).await;
+            let mut visitor = HttpConnection::open(Client::new(&proxy), version, A).await;
+            visitor.get().await;
+            spare.closed().await;
+        });
+        // A timeout would have closed it too, but later.
+        assert!(!proxy.metrics().contains("connections_evicted_total 0\n"), "{version:?}");
+    }
+}
+
 #[test]
 fn a_worker_without_idle_connections_gets_room_from_another() {
     let proxy = start(1, 8, None);
@@ -74,16 +90,20 @@ fn a_worker_without_idle_connections_gets_room_from_another() {
 #[test]
 fn a_connection_with_a_request_or_a_part_of_one_stays_open() {
     let upstream = Upstream::start(Behavior::Delayed(Duration::from_secs(3)));
-    let proxy = start(3, 1, Some(&upstream));
+    let proxy = start(4, 1, Some(&upstream));
     let mut waiting = Client::new(&proxy).connect(BUSY).unwrap();
     waiting.stream().write_all(b"GET / HTTP/1.1\r\nHost: busy.example\r\n\r\n").unwrap();
     let mut sending = visit(&proxy);
     sending.stream().write_all(b"GET / HTTP/1.1\r\n").unwrap();
+    let mut first = Client::new(&proxy).connect(A).unwrap();
+    first.stream().write_all(b"GET / HTTP/1.1\r\n").unwrap();
     let _idle = visit(&proxy);
 
     let _admitted = Client::new(&proxy).connect(A).unwrap();
-    sending.stream().write_all(b"Host: a.example\r\n\r\n").unwrap();
-    read_head(&mut sending);
+    for connection in [&mut sending, &mut first] {
+        connection.stream().write_all(b"Host: a.example\r\n\r\n").unwrap();
+        read_head(connection);
+    }
     read_head(&mut waiting);
 }
 

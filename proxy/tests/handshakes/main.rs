@@ -42,7 +42,7 @@ mod tickets;
 mod traces;
 mod upstream;
 
-use std::io::Read;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
@@ -256,7 +256,7 @@ fn silent_and_non_tls_clients_are_disconnected() {
     assert_eq!(silent.read(&mut [0; 16]).unwrap(), 0, "the proxy closes the connection");
     proxy.set_handshake_timeout(Duration::from_secs(20));
     let mut non_tls = TcpStream::connect(proxy.address()).unwrap();
-    std::io::Write::write_all(&mut non_tls, b"EHLO a.example\r\n").unwrap();
+    non_tls.write_all(b"EHLO a.example\r\n").unwrap();
     let mut answer = Vec::new();
     // The connection may be reset, because the client sent more than the proxy has read.
     let _ = non_tls.read_to_end(&mut answer);
@@ -271,8 +271,12 @@ fn the_limit_of_connections_makes_others_wait() {
     config.limits.connections = 2;
     config.proxy.workers = 1;
     let proxy = TestProxy::start(config, Signing::Immediate);
-    let first = Client::new(&proxy).connect("a.example").unwrap();
-    let _second = Client::new(&proxy).connect("a.example").unwrap();
+    let [first, _second] = [(); 2].map(|()| {
+        let mut connection = Client::new(&proxy).connect("a.example").unwrap();
+        // An idle connection would be evicted.
+        connection.stream().write_all(b"GET / HTTP/1.1\r\n").unwrap();
+        connection
+    });
     let third = proxy.connect_in_background("a.example");
     proxy.wait_for_metric("hsm_proxy_connections 2\n");
     assert!(!third.is_finished());
