@@ -1,6 +1,7 @@
 //! Measures servers that are offered more handshakes than they can serve, and the choice between a
 //! fast and a slow engine. Each row is one load on one newly started server.
 
+mod container;
 mod core_speed;
 mod flood;
 mod patient;
@@ -11,7 +12,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use hsm_hosts::DelayRelay;
+use hsm_hosts::{DelayRelay, namespaces};
 use serde_json::json;
 
 use super::client::Client;
@@ -21,15 +22,18 @@ use super::peers::{Cluster, Peer, Settings, Testbed};
 use super::results::{now, write_json};
 use super::scenario::{Driver, REQUESTS, Scenario, Site};
 use super::{Bench, machine, select};
+use container::Container;
 use row::Row;
 use xtask::error::Error;
+use xtask::tools;
 
-const LOADS: [(&str, Load); 10] = [
+const LOADS: [(&str, Load); 11] = [
     ("rsa-1x", Load::Rsa { factor: 1.0 }),
     ("rsa-2x", Load::Rsa { factor: 2.0 }),
     ("rsa-5x", Load::Rsa { factor: 5.0 }),
     ("p256-2x", Load::P256 { factor: 2.0 }),
     ("p256-5x", Load::P256 { factor: 5.0 }),
+    ("p256-quota", Load::Container { factor: 2.3 }),
     ("burst", Load::Burst),
     ("wrk", Load::Wrk),
     ("slow-30ms", Load::SlowEngine { delay: Duration::from_millis(30), rate: 200 }),
@@ -63,6 +67,7 @@ const MAX_ATTEMPTS: usize = 4;
 enum Load {
     Rsa { factor: f64 },
     P256 { factor: f64 },
+    Container { factor: f64 },
     Burst,
     Wrk,
     SlowEngine { delay: Duration, rate: u32 },
@@ -90,13 +95,18 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     std::sync::LazyLock::force(&core_speed::KEY);
     let mut rows = Vec::new();
     let outcome = named_or_all(&LOADS, &bench.scenario).try_for_each(|(load_name, load)| {
+        if matches!(load, Load::Container { .. }) && !namespaces::can_create() {
+            println!("not measured: {load_name}, which needs root and network namespaces");
+            return Ok(());
+        }
         for (server_name, server) in named_or_all(&SERVERS, &bench.scenario) {
             for attempt in (1..=MAX_ATTEMPTS).filter(|_| load.includes(server)) {
                 let directory = tempfile::tempdir_in(testbed.settings().scratch)?;
                 let settings = Settings { scratch: directory.path(), ..testbed.settings() };
                 let client = Client::new(programs, settings.scratch, 1, cores)?;
                 let mut row = Row::new(load_name, server_name);
-                Trial { bench, settings, client, server }.measure(load, &mut row)?;
+                let trial = Trial { bench, settings, client: &client, server, container: None };
+                trial.measure(load, &mut row)?;
                 if !matches!(server, Server::Ours { .. }) {
                     row.remove_goals();
                 }
@@ -118,9 +128,11 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
 impl Load {
     fn includes(self, server: Server) -> bool {
         match (self, server) {
-            // Many workers would take the core back from the busy threads.
-            (Self::P256 { .. }, Server::Ours { workers }) => workers == 1,
-            (Self::Rsa { .. } | Self::P256 { .. }, _) | (_, Server::Ours { .. }) => true,
+            // Many workers would take the core back from the busy threads. Under a quota, the
+            // proxy starts only one by default.
+            (Self::P256 { .. } | Self::Container { .. }, Server::Ours { workers }) => workers == 1,
+            (Self::Rsa { .. } | Self::P256 { .. } | Self::Container { .. }, _)
+            | (_, Server::Ours { .. }) => true,
             _ => false,
         }
     }
@@ -130,8 +142,9 @@ impl Load {
 struct Trial<'a> {
     bench: &'a Bench,
     settings: Settings<'a>,
-    client: Client<'a>,
+    client: &'a Client<'a>,
     server: Server,
+    container: Option<&'a Container>,
 }
 
 impl Trial<'_> {
@@ -146,6 +159,16 @@ impl Trial<'_> {
         match load {
             Load::Rsa { factor } => self.flood(settings, Site::Rsa4096, factor, row),
             Load::P256 { factor } => self.flood(settings, Site::P256, factor, row),
+            Load::Container { factor } => {
+                tools::require_program("nft", "nftables")?;
+                tools::require_program("ip", "iproute2")?;
+                let container = Container::create(settings.scratch, settings.cores)?;
+                let trial =
+                    Trial { settings: settings.clone(), container: Some(&container), ..*self };
+                // The thread can't return to this machine's network.
+                let flood = || trial.flood(settings, Site::P256, factor, row);
+                std::thread::scope(|scope| scope.spawn(flood).join()).expect("no panic")
+            }
             Load::DistantEngine { delay } => {
                 start_relay()?.set_delay(delay);
                 let settings = Settings { engine_sockets: Some(&[relayed]), ..settings };
@@ -199,9 +222,10 @@ impl Trial<'_> {
         factor: f64,
         row: &mut Row,
     ) -> Result<(), Error> {
-        let mut busy_threads = if site == Site::P256 { MIN_BUSY_THREADS } else { 0 };
+        let needs_busy_threads = site == Site::P256 && self.container.is_none();
+        let mut busy_threads = if needs_busy_threads { MIN_BUSY_THREADS } else { 0 };
         let (mut capacity, mut speed) = self.capacity(site, busy_threads)?;
-        if site == Site::P256 {
+        if needs_busy_threads {
             while factor * capacity > flood::MAX_RATE && busy_threads < MAX_BUSY_THREADS {
                 busy_threads += MIN_BUSY_THREADS;
                 (capacity, speed) = self.capacity(site, busy_threads)?;
@@ -214,9 +238,12 @@ impl Trial<'_> {
             settings.admitted_rate = Some(capacity as u32);
         }
         let mut peer = self.start(settings)?;
+        if let Some(container) = self.container {
+            container.add_round_trip();
+        }
         let flood = flood::Flood { site, capacity, speed, factor, seconds: self.bench.seconds };
         self.with_cpu_limit(&peer, busy_threads, || {
-            flood.measure(&self.client, &peer, self.settings.cores, row)
+            flood.measure(self.client, &peer, self.settings.cores, row)
         })?;
         peer.check()
     }
@@ -245,28 +272,35 @@ impl Trial<'_> {
     }
 
     /// Starts the server, and waits until it signs.
-    fn start(&self, mut settings: Settings<'_>) -> Result<Peer, Error> {
-        let peer = match self.server {
+    fn start(&self, settings: Settings<'_>) -> Result<Peer, Error> {
+        let start = |mut settings: Settings<'_>| match self.server {
             Server::Ours { workers } => {
                 settings.proxy_workers.get_or_insert(workers);
-                Peer::ours(&settings)?
+                Peer::ours(&settings)
             }
-            Server::Nginx { .. } => Peer::nginx(&settings)?,
-            Server::Haproxy { .. } => Peer::haproxy(&settings, self.bench.haproxy.as_deref())?,
+            Server::Nginx { .. } => Peer::nginx(&settings),
+            Server::Haproxy { .. } => Peer::haproxy(&settings, self.bench.haproxy.as_deref()),
+        };
+        let peer = match self.container {
+            Some(container) => container.start(settings, start)?,
+            None => start(settings)?,
         };
         self.client.offer(&peer, Site::P256, "--count 1")?.finish(&peer)?;
         Ok(peer)
     }
 
-    /// Runs `work`, while the process that terminates TLS shares its core with `busy_threads`.
+    /// Runs `work`, while the process that terminates TLS shares its core with `busy_threads`, or
+    /// has the container's quota.
     fn with_cpu_limit<T>(
         &self,
         peer: &Peer,
         busy_threads: usize,
         work: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        if busy_threads == 0 {
-            return work();
+        match self.container {
+            Some(container) => container.limit(peer)?,
+            None if busy_threads == 0 => return work(),
+            None => {}
         }
         let cores = self.settings.cores;
         for (_, supervisor) in peer.programs().skip(1) {
