@@ -19,6 +19,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use crate::testbed::matrix;
 use cell::{Cell, Connections, Disturbance, Key, Tool};
 use engines::Engines;
+use report::Counts;
 use server::Server;
 
 /// The servers then use 0.75 cores, which leaves the clients enough on a machine with two.
@@ -71,6 +72,16 @@ fn the_spread_of_the_control_is_tolerated() {
     assert_eq!(tolerated_failures(&[7, 10, 8]), 13);
 }
 
+#[test]
+fn only_the_cells_in_which_both_servers_time_out_are_judged_by_share() {
+    let ours = Counts { served: 9000, failed: 300 };
+    let control = Counts { served: 2000, failed: 200 };
+    let mut cells = Cell::all();
+    cells.retain(|cell| failures(cell, ours) <= failures(cell, control));
+    let names: Vec<_> = cells.iter().map(Cell::to_string).collect();
+    assert_eq!(names, ["oha 1000 keep-alive rsa steady", "oha 2500 keep-alive rsa steady"]);
+}
+
 /// The engines and the CPU quota for one cell at a time.
 struct Lane {
     // The engines must exit before their cgroup can be removed.
@@ -98,7 +109,7 @@ impl Lane {
             return Err(io::Error::other(format!("{summary}\n{}", ours.details)));
         }
         let mut control = Vec::new();
-        while ours.counts.failed > tolerated_failures(&control) {
+        while failures(cell, ours.counts) > tolerated_failures(&control) {
             if control.len() == MAX_CONTROL_RUNS {
                 return Err(io::Error::other(format!("{summary}\n{}", ours.details)));
             }
@@ -107,12 +118,22 @@ impl Lane {
                 .map_err(|error| io::Error::other(format!("{summary}; nginx: {error}")))?
                 .counts;
             summary += &format!("; nginx {counts}");
-            control.push(counts.failed);
+            control.push(failures(cell, counts));
         }
         if control.is_empty() {
             summary += "; nginx not needed";
         }
         Ok(summary)
+    }
+}
+
+/// Returns the figure by which the servers are compared: the failed requests, or their number in
+/// a million requests.
+fn failures(cell: &Cell, counts: Counts) -> u64 {
+    if cell.is_judged_by_share() {
+        (counts.failed * 1_000_000).div_ceil(counts.served + counts.failed)
+    } else {
+        counts.failed
     }
 }
 

@@ -25,6 +25,15 @@ impl Cell {
         Self { tool, clients, connections, key: Key::P256, disturbance }
     }
 
+    /// Whether the first handshakes outlast the tool's timeout with any server. The proxy answers
+    /// the first clients meanwhile, so it gets more requests than nginx.
+    pub(super) fn is_judged_by_share(&self) -> bool {
+        self.tool == Tool::Oha
+            && self.clients >= 1000
+            && self.connections == Connections::KeepAlive
+            && matches!((self.key, self.disturbance), (Key::Rsa2048, Disturbance::None))
+    }
+
     /// Returns all cells. Each combination of tool, keep-alive and key is disturbed at one size.
     pub(super) fn all() -> Vec<Self> {
         let mut cells = Vec::new();
