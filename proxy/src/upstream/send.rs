@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use http::header::{TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderValue, Request, Response, StatusCode, Version};
+use http_body_util::BodyExt;
 use hyper::body::Body;
 use tokio::time::{Instant, Sleep, sleep};
 
@@ -184,7 +185,7 @@ pub(super) async fn send(
         await_response(timer.as_mut(), response_timeout, progress, response).await
     };
     connection.response_timer = Some(timer);
-    let response = match sent {
+    let mut response = match sent {
         Ok(Ok(response)) => response,
         Ok(Err(error)) => {
             let outcome = apply_error(&error, pool, &connection, is_reused, retries);
@@ -224,14 +225,7 @@ pub(super) async fn send(
         && progress.is_abandoned()
         && !refuses_body(&response)
     {
-        // Nobody will read the response. If it is early, dropping it would end the upload.
-        let body = response.body();
-        if body.is_end_stream() || body.size_hint().exact().is_some() {
-            Box::pin(progress.await_delivery()).await;
-        } else {
-            // The head of a stream may be sent before the application reads the request.
-            Box::pin(progress.await_reading()).await;
-        }
+        Box::pin(finish_abandoned(progress, response.body_mut())).await;
     }
     if credentials.is_some() || response.status() == StatusCode::UNAUTHORIZED {
         pool.record_response(&connection, client, credentials, &response);
@@ -250,6 +244,19 @@ pub(super) async fn send(
         }));
     }
     Ok((response, lease))
+}
+
+/// Waits until a response that nobody will read can be dropped without ending its upload.
+async fn finish_abandoned(progress: &Progress, body: &mut UpstreamBody) {
+    // The head of a stream may be sent before the application reads the request.
+    if body.size_hint().exact().is_none() {
+        let discard = async { while let Some(Ok(_)) = body.frame().await {} };
+        tokio::select! {
+            () = progress.await_reading() => return,
+            () = discard => {}
+        }
+    }
+    progress.await_delivery().await;
 }
 
 /// Whether `status` is one of the server's `retry-statuses`.

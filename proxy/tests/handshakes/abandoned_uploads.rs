@@ -234,7 +234,7 @@ fn an_early_response_does_not_end_an_abandoned_upload() {
 }
 
 #[test]
-fn the_head_of_a_streamed_response_leaves_time_to_read_an_abandoned_upload() {
+fn only_the_end_of_a_streamed_response_ends_the_time_to_read_an_abandoned_upload() {
     block_on(async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut config = config(&[&[HOST]]);
@@ -244,8 +244,8 @@ fn the_head_of_a_streamed_response_leaves_time_to_read_an_abandoned_upload() {
             requests: mpsc::unbounded_channel().1,
             connection: tokio::spawn(async { Ok(()) }),
         };
-        // The upstream gets four seconds to read this much.
-        let body = vec![b'a'; 200_000];
+        // The upstream gets 16 seconds to read this much.
+        let body = vec![b'a'; 1_000_000];
         let receive = async {
             let mut stream = listener.accept().await.unwrap().0;
             stream.read_exact(&mut body.clone()).await.unwrap();
@@ -256,11 +256,15 @@ fn the_head_of_a_streamed_response_leaves_time_to_read_an_abandoned_upload() {
             upload.close().await;
             upload
         };
-        let (mut stream, _upload) = tokio::join!(receive, send);
+        let (mut stream, mut upload) = tokio::join!(receive, send);
         sleep(WAITING_TIME).await;
         stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();
         let closed = timeout(WAITING_TIME, stream.read_to_end(&mut Vec::new())).await.is_ok();
         assert!(!closed);
+        stream.write_all(b"2\r\nok\r\n0\r\n\r\n").await.unwrap();
+        // The client's connection lasts as long as the exchange.
+        let Upload::Tcp(client) = &mut upload else { panic!("HTTP/1 uses TCP") };
+        let _ = timeout(MAX_RELEASE_TIME, client.read_to_end(&mut Vec::new())).await.unwrap();
     });
 }
 
