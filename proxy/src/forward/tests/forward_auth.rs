@@ -89,7 +89,8 @@ fn proxy_credentials_are_for_the_service_and_preconditions_for_the_upstream() {
 fn the_service_gets_the_added_headers_that_describe_the_connection_and_no_constant() {
     on_worker(async {
         // The name, the rule's value, and what the service gets if the client sends `client`.
-        let cases: [(&str, &str, &[&str]); 9] = [
+        let cases: [(&str, &str, &[&str]); 10] = [
+            ("x-forwarded-cipher", "$ssl_cipher", &["TLS13_AES_128_GCM_SHA256"]),
             ("x-forwarded-for", "$http_x_claimed, $remote_addr", &["192.0.2.7"]),
             ("x-cipher", "$ssl_cipher", &["TLS13_AES_128_GCM_SHA256"]),
             ("x-peer", "$remote_addr, $scheme", &["192.0.2.7, https"]),

@@ -4,9 +4,12 @@ use http::header::{AUTHORIZATION, COOKIE, HeaderName};
 use http::request::Parts;
 
 use crate::config::{AddedField, Part, Template, Variable};
-use crate::header_name::FoldedName;
 use crate::http::headers::RequestHead;
 use crate::http::variables::RequestInfo;
+
+/// The headers that the proxy has written before these rules apply.
+const FORWARDING_HEADERS: [&str; 4] =
+    ["forwarded", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto"];
 
 /// The rules of `add-request-headers` that use a variable of the connection. A service must not get
 /// the client's headers of these names.
@@ -25,7 +28,7 @@ impl ConnectionHeaders {
             let parts = template.parts();
             let has_credentials = field.name == AUTHORIZATION || field.name == COOKIE;
             // The service decides by these, so a rule for the upstream must not change them.
-            let is_forwarding = FoldedName::new(&field.name).is_forwarding_header();
+            let is_forwarding = FORWARDING_HEADERS.contains(&field.name.as_str());
             if has_credentials || is_forwarding || !parts.iter().any(describes_connection) {
                 continue;
             }
