@@ -16,6 +16,7 @@ use keycore_store::{SqliteStore, Store};
 use keycore_wire::{EngineHealth, EngineProblems, Ping, ReplyError};
 use rustix::fs::Access;
 
+use crate::allowed_clients::AllowedClients;
 use crate::config::{Config, Unseal};
 use crate::directory::Lock;
 use crate::exit::StartError;
@@ -85,6 +86,10 @@ pub(crate) fn check(
         }
     }
     drop(listeners);
+    match AllowedClients::read(config) {
+        Ok((_, unusable_files)) => notes.extend(unusable_files),
+        Err(error) => problems.push(StartError::CommandFailed(error.to_string())),
+    }
     let logs = fs::read_dir(config.audit_path()).into_iter().flatten().flatten();
     let paths = [config.store_path(), config.audit_path()].into_iter();
     if let Err(path) =

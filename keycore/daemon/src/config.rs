@@ -68,6 +68,10 @@ pub struct Config {
     /// TLS addresses for clients on other machines. Either empty, or one address per replica, in
     /// replica order.
     pub listen_tcp: Vec<SocketAddr>,
+    /// A directory with a `.pem` file for each remote client that may connect. Each replica reads
+    /// it when it starts. Without it, every client certificate from the trust anchor is accepted.
+    #[serde(deserialize_with = "value::some_path")]
+    pub allow_clients: Option<PathBuf>,
     /// Threads for slow operations in each replica; 1 to 256. By default, all replicas together
     /// have two for each core, as far as memory and tasks allow. Each has at least two.
     #[serde(deserialize_with = "keycore_files::whole_number::<1, 256, _, _>")]
@@ -226,6 +230,7 @@ impl Default for Config {
             unseal_file: None,
             allow_uids: Vec::new(),
             listen_tcp: Vec::new(),
+            allow_clients: None,
             worker_threads: sizing::worker_threads(2, Resources::current()),
             max_queue: NonZeroUsize::MIN.saturating_add(4_095),
             // Together with the engine's other files, this fits the lowest common limit of 4,096.
@@ -418,6 +423,7 @@ mod tests {
         assert_eq!(config.backup.directory.take(), Some("/var/backups/hsm-engine".into()));
         assert_eq!(config.backup.recipients.drain(..).len(), 1);
         assert_eq!(config.unseal_file.take(), Some("/etc/hsm-engine/unseal".into()));
+        assert_eq!(config.allow_clients.take(), Some("/etc/hsm-engine/clients".into()));
         assert_eq!(config.zone.take().unwrap().as_str(), "rack-1");
         let cluster = config.cluster.take().unwrap();
         assert_eq!(cluster.stale_for, ClusterConfig::default().stale_for);
@@ -431,7 +437,7 @@ mod tests {
         assert_eq!(config, Config::default());
         let keys =
             every_key.lines().filter(|line| line.contains(" = ") && !line.starts_with('#')).count();
-        assert_eq!(keys, 40, "a key of the configuration is missing in the sample");
+        assert_eq!(keys, 41, "a key of the configuration is missing in the sample");
     }
 
     #[test]

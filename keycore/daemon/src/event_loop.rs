@@ -130,8 +130,10 @@ impl EventLoop {
     ) -> io::Result<Self> {
         poll.registry().register(shutdown.source(), SHUTDOWN, Interest::READABLE)?;
         let acceptor = Acceptor::new(listeners.unix, LISTENER, poll.registry())?;
-        let handshakes =
-            listeners.tcp.map(|tcp| Handshakes::new(tcp, poll.registry())).transpose()?;
+        let handshakes = listeners
+            .tcp
+            .map(|tcp| Handshakes::new(tcp, listeners.allowed_clients, poll.registry()))
+            .transpose()?;
         Ok(Self {
             poll,
             clock,

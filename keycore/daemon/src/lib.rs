@@ -22,7 +22,7 @@
 //! * `event_loop`, `connection`: the sockets; nothing in them waits for a disk or a slow key
 //!   operation
 //! * `tls`: TLS for clients on other machines; `event_loop/handshakes.rs` holds their connections
-//!   until the handshake is complete
+//!   until the handshake is complete, and `allowed_clients` lists their certificates
 //! * `link`: replication through `hsm-store-link`, managed by `store_command`
 //! * `devices`: the connections of `hsm-device-link`, and a queue and threads for each device
 //! * `worker_pool`: threads for slow operations, fair between client groups (`client_group`);
@@ -30,6 +30,7 @@
 
 mod admin_reset;
 mod admin_reset_files;
+mod allowed_clients;
 mod audit_check;
 mod backups;
 mod check;

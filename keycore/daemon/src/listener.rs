@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use keycore_service::{StaleSocketError, remove_stale_socket};
 use mio::net::{TcpListener, UnixListener, UnixStream};
 
+use crate::allowed_clients::AllowedClients;
 use crate::exit::StartError;
 
 /// The listening sockets of a replica.
@@ -18,6 +19,7 @@ pub(crate) struct Listeners {
     pub(crate) unix: Listener,
     /// For clients of other machines.
     pub(crate) tcp: Option<TcpListener>,
+    pub(crate) allowed_clients: AllowedClients,
 }
 
 /// Listens at a port for clients of other machines.

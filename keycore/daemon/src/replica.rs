@@ -11,6 +11,7 @@ use keycore_link::replica_number;
 use keycore_store::{Archive, SharedStore, SqliteStore, Store, StoreError};
 use mio::net::{TcpListener, UnixStream};
 use mio::{Poll, Waker};
+use rustix::fs::Access;
 use rustix::process::Signal;
 
 mod audit_stall;
@@ -23,6 +24,7 @@ use audit_stall::AuditStall;
 use periodic_tasks::PeriodicTasks;
 use store_files::StoreFiles;
 
+use crate::allowed_clients::AllowedClients;
 use crate::audit_check;
 use crate::backups::BackupDirectory;
 use crate::clock::Clock;
@@ -61,6 +63,7 @@ pub(crate) fn run(config: &Config, index: u16, others_serving: bool) -> Result<(
     // This reads the cgroup's CPU quota, which the sandbox hides.
     let has_one_cpu = std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1);
     let mounts = crate::mounts::open();
+    let (allowed_clients, client_problems) = AllowedClients::read_or_refuse_all(config);
     sandbox::confine_files(config, index)?;
     keycore_service::log::start_writer();
     let clock = Clock;
@@ -121,7 +124,11 @@ pub(crate) fn run(config: &Config, index: u16, others_serving: bool) -> Result<(
     let listeners = Listeners {
         unix: Listener::bind(&config.socket_path(index), access.socket_mode())?,
         tcp: listen_tcp(config, index, &engine)?,
+        allowed_clients,
     };
+    if !client_problems.is_empty() {
+        engine.set_warning("allow-clients", Some(client_problems.join("; ")));
+    }
     let _device_socket = devices.listen(config, index)?;
     let limits = Limits {
         max_connections: config.max_connections.get(),
@@ -133,9 +140,11 @@ pub(crate) fn run(config: &Config, index: u16, others_serving: bool) -> Result<(
     let event_loop =
         EventLoop::new(poll, clock, shutdown, listeners, Arc::clone(&engine), workers, limits)
             .map_err(StartError::system("can't watch the socket"))?;
-    let mut needed = vec![config.state_dir.clone(), config.store_path(), config.audit_path()];
-    needed.extend([config.socket_dir.clone(), config.socket_path(index)]);
-    needed.extend(config.unseal_file.clone());
+    let written = [config.state_dir.clone(), config.audit_path(), config.socket_dir.clone()];
+    let mut needed = Vec::from(written.map(|path| (path, Access::READ_OK | Access::WRITE_OK)));
+    let mut read = vec![config.store_path(), config.socket_path(index)];
+    read.extend(config.unseal_file.iter().chain(&config.allow_clients).cloned());
+    needed.extend(read.into_iter().map(|path| (path, Access::READ_OK)));
     let clients = event_loop.client_certificates();
     let unseal_source = UnsealSource::new(config);
     let supervisor = SupervisorSilence::default();

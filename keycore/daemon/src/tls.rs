@@ -23,6 +23,7 @@ use rustls::{
 };
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use crate::allowed_clients::AllowedClients;
 use crate::client_certificates::ClientCertificates;
 
 /// The cluster's certificate, and access to its key.
@@ -65,33 +66,42 @@ pub(crate) enum IdentityError {
 }
 
 /// Caches the TLS configuration for new connections until the cluster's certificate changes.
-#[derive(Default)]
-pub(crate) struct ServerConfigCache(Option<(u64, Arc<ServerConfig>)>);
+pub(crate) struct ServerConfigCache {
+    allowed: Arc<AllowedClients>,
+    cached: Option<(u64, Arc<ServerConfig>)>,
+}
 
 impl ServerConfigCache {
+    pub(crate) fn new(allowed: AllowedClients) -> Self {
+        Self { allowed: Arc::new(allowed), cached: None }
+    }
+
     /// Returns the configuration for a new connection, or `None` if the cluster has no certificate.
     pub(crate) fn current(
         &mut self,
         identity: Option<Arc<dyn NetworkIdentity>>,
     ) -> Result<Option<Arc<ServerConfig>>, IdentityError> {
         let Some(identity) = identity else {
-            self.0 = None;
+            self.cached = None;
             return Ok(None);
         };
         let revision = identity.revision();
-        if let Some((cached_revision, config)) = &self.0
+        if let Some((cached_revision, config)) = &self.cached
             && *cached_revision == revision
         {
             return Ok(Some(Arc::clone(config)));
         }
-        let config = Arc::new(server_config(identity)?);
-        self.0 = Some((revision, Arc::clone(&config)));
+        let config = Arc::new(server_config(identity, Arc::clone(&self.allowed))?);
+        self.cached = Some((revision, Arc::clone(&config)));
         tracing::info!(revision, "the cluster's certificate is used for new connections");
         Ok(Some(config))
     }
 }
 
-fn server_config(identity: Arc<dyn NetworkIdentity>) -> Result<ServerConfig, IdentityError> {
+fn server_config(
+    identity: Arc<dyn NetworkIdentity>,
+    allowed: Arc<AllowedClients>,
+) -> Result<ServerConfig, IdentityError> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut anchors = RootCertStore::empty();
     anchors.add(CertificateDer::from(identity.trust_anchor().to_vec()))?;
@@ -102,7 +112,7 @@ fn server_config(identity: Arc<dyn NetworkIdentity>) -> Result<ServerConfig, Ide
     let key = CertifiedKey::new(chain, Arc::new(IdentityKey(identity)));
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_client_cert_verifier(Arc::new(RequireClientAuth(verifier)))
+        .with_client_cert_verifier(Arc::new(RequireClientAuth(verifier, allowed)))
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
     // No sessions are resumed, so every connection is verified against the current trust anchor.
     config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -112,9 +122,9 @@ fn server_config(identity: Arc<dyn NetworkIdentity>) -> Result<ServerConfig, Ide
 
 /// Verifies with webpki, and also requires the `clientAuth` extended key usage. webpki accepts a
 /// certificate without extended key usages for any purpose (RFC 5280, 4.2.1.12), and a CA may have
-/// issued such a certificate to anybody.
+/// issued such a certificate to anybody. The certificate must also be an allowed one.
 #[derive(Debug)]
-struct RequireClientAuth(Arc<dyn ClientCertVerifier>);
+struct RequireClientAuth(Arc<dyn ClientCertVerifier>, Arc<AllowedClients>);
 
 impl ClientCertVerifier for RequireClientAuth {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -128,6 +138,9 @@ impl ClientCertVerifier for RequireClientAuth {
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         let verified = self.0.verify_client_cert(end_entity, intermediates, now)?;
+        if !self.1.allows(end_entity) {
+            return Err(CertificateError::Revoked.into());
+        }
         let (_, certificate) =
             X509Certificate::from_der(end_entity).map_err(|_| CertificateError::BadEncoding)?;
         let usage = certificate.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?;

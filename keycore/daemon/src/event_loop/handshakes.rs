@@ -16,6 +16,7 @@ use slab::Slab;
 
 use super::accept::{Acceptor, Rejection};
 use super::log_throttle::LogThrottle;
+use crate::allowed_clients::AllowedClients;
 use crate::client_certificates::ClientCertificates;
 use crate::tls::{NetworkIdentity, ServerConfigCache, TlsStream};
 
@@ -58,10 +59,14 @@ impl Handshakes {
     /// a millisecond.
     const MAX_TURNS_PER_ROUND: usize = 4;
 
-    pub(super) fn new(listener: TcpListener, registry: &Registry) -> io::Result<Self> {
+    pub(super) fn new(
+        listener: TcpListener,
+        allowed: AllowedClients,
+        registry: &Registry,
+    ) -> io::Result<Self> {
         Ok(Self {
             acceptor: Acceptor::new(listener, LISTENER, registry)?,
-            server_config: ServerConfigCache::default(),
+            server_config: ServerConfigCache::new(allowed),
             client_certificates: Arc::default(),
             pending: Slab::new(),
             ready: VecDeque::new(),

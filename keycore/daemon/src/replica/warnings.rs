@@ -28,12 +28,12 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const MAX_CLIENTS: usize = 3;
 
 /// Starts the threads, which run until the engine is dropped. `needed` are files without which the
-/// replica can't restart, or clients can't reconnect.
+/// replica can't restart, or clients can't reconnect, with the access that it needs.
 pub(super) fn start(
     engine: Weak<Engine>,
     clients: Option<Arc<ClientCertificates>>,
     store: StoreFiles,
-    needed: Vec<PathBuf>,
+    needed: Vec<(PathBuf, Access)>,
     unseal_source: Option<UnsealSource>,
     mut mounts: Option<BindMounts>,
     (supervisor, audit_stall): (SupervisorSilence, AuditStall),
@@ -42,7 +42,7 @@ pub(super) fn start(
     // A file system can hang, so this thread is separate, and doesn't hold the engine meanwhile.
     std::thread::Builder::new().name("files".into()).spawn(move || {
         loop {
-            let missing = needed.iter().find_map(|path| file_warning(path));
+            let missing = needed.iter().find_map(|(path, access)| file_warning(path, *access));
             let warnings = [store.warning(), missing.or_else(|| unseal_source.as_ref()?.problem())];
             let is_replaced = store.is_replaced();
             let Some(engine) = weak.upgrade() else { return };
@@ -106,8 +106,7 @@ pub(super) fn verify_audit_log(engine: Weak<Engine>, records: Unverified) -> io:
     Ok(())
 }
 
-fn file_warning(path: &Path) -> Option<String> {
-    let access = if path.is_dir() { Access::READ_OK | Access::WRITE_OK } else { Access::READ_OK };
+fn file_warning(path: &Path, access: Access) -> Option<String> {
     let error = rustix::fs::access(path, access).err()?;
     Some(format!("{}: {error}; run `hsm-engine check` before any restart", path.display()))
 }

@@ -51,6 +51,7 @@ echo 127.0.0.0/31 | put networks/allowed
 echo 127.0.0.2/31 | put networks/denied
 echo page | put static/root/index.html
 echo unavailable | put errors/pages/502.html
+put clients/allowed/client.pem <certificate/client.pem
 echo 'Authorization: Bearer token' | put headers/headers
 echo zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAsUDkMTQ12W | put eab/key
 printf '#!/bin/sh\nexit 0\n' | put hook/dns
