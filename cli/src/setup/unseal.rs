@@ -25,6 +25,10 @@ const MIN_SYSTEMD_VERSION: u32 = 250;
 /// systemd's own override for the TPM's path or driver.
 const TPM_VARIABLE: &str = "SYSTEMD_TPM2_DEVICE";
 
+/// Binds a credential to the TPM alone, so that it survives updates of the firmware. systemd 252
+/// can't decrypt one without any PCR, and neither the firmware nor Linux measures into this one.
+const UNUSED_PCR: &str = "--tpm2-pcrs=22";
+
 const SECRET_FILE: &str = "hsm-unseal.secret";
 
 /// The device gets the first two of five shares, which suffice, and three custodians the others.
@@ -34,7 +38,7 @@ const SHARE_FILES: [&str; 3] = ["hsm-unseal-3.share", "hsm-unseal-4.share", "hsm
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum AutoUnseal {
-    /// systemd decrypts the secret with the TPM, as long as the Secure Boot state is the same
+    /// systemd decrypts the secret with this machine's TPM
     Tpm,
     /// The device of --device decrypts two shares; any two of three custodians can replace it
     Device,
@@ -58,6 +62,11 @@ impl AutoUnseal {
     }
 }
 
+/// Returns whether this machine has a TPM 2.0.
+pub(super) fn has_tpm() -> bool {
+    files::exists("/dev/tpmrm0".as_ref()) || std::env::var_os(TPM_VARIABLE).is_some()
+}
+
 /// Returns whether setup has encrypted the unseal secret with the TPM.
 pub(super) fn has_tpm_credential() -> bool {
     files::exists(Path::new(CREDENTIAL))
@@ -77,12 +86,10 @@ pub(super) fn ensure_tpm_credential(
     files::ensure(Path::new(CREDENTIAL), files::PRIVATE, report, || {
         let recovery = Recovery::reserve(recovery_dir, &[SECRET_FILE])?;
         let secret = files::random_secret()?;
-        let encrypt = ["encrypt", "--with-key=tpm2", "--tpm2-pcrs=7"];
-        let (credential, warnings) = systemd_creds(&encrypt, secret.as_bytes())?;
+        let encrypt = ["encrypt", "--with-key=tpm2", UNUSED_PCR];
+        let credential = systemd_creds(&encrypt, secret.as_bytes())?;
         systemd_creds(&["decrypt"], &credential)?;
-        // For example, that the firmware has measured nothing into PCR 7.
-        warnings.lines().for_each(|line| report.warn(format_args!("systemd-creds: {line}")));
-        let purpose = "You need this unseal secret if the TPM or the Secure Boot state changes";
+        let purpose = "You need this unseal secret if the TPM is replaced or cleared";
         recovery.deliver(&[secret.trim_end().as_bytes()], purpose, report)?;
         Ok(credential)
     })?;
@@ -97,22 +104,21 @@ pub(super) fn ensure_tpm_credential(
     run(command("systemctl").arg("daemon-reload"), "fix that, and run this command again").map(drop)
 }
 
-/// Pipes `input` through `systemd-creds`, and returns its output and its warnings.
+/// Pipes `input` through `systemd-creds`, and returns its output.
 fn systemd_creds(
     arguments: &[&str],
     input: &[u8],
-) -> Result<(zeroize::Zeroizing<Vec<u8>>, String), CliError> {
+) -> Result<zeroize::Zeroizing<Vec<u8>>, CliError> {
     let mut creds = command("systemd-creds");
     creds.args(arguments).args(["--name=unseal", "-", "-"]);
     creds.envs(std::env::var_os(TPM_VARIABLE).map(|value| (TPM_VARIABLE, value)));
     let output = output_with_input(&mut creds, input)?;
-    let messages = messages(&output);
     if output.status.success() {
-        return Ok((output.stdout.into(), messages));
+        return Ok(output.stdout.into());
     }
     Err(CliError::setup(
         CliError::REFUSED,
-        format!("systemd-creds {} failed:\n{messages}", arguments[0]),
+        format!("systemd-creds {} failed:\n{}", arguments[0], messages(&output)),
         "it needs a TPM 2.0 and the TSS libraries (Debian: tpm2-tools); see docs/auto-unseal.md",
     ))
 }
