@@ -1,7 +1,7 @@
 //! Connects to the engines and logs in.
 
 use std::cell::{Cell, RefCell};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -258,6 +258,24 @@ fn refusal_code(error: &Error) -> Option<RefusalCode> {
 }
 
 impl Connection {
+    /// Creates the options of `--engine SOCKETS --user USER --peer`.
+    pub(crate) fn with_peer_login(user: UserName, sockets: &Path, timeout: Duration) -> Self {
+        Self {
+            engines: vec![EngineAddress::Unix(sockets.to_owned())],
+            tls_ca: None,
+            tls_certificate: None,
+            tls_key: None,
+            tls_name: None,
+            user: Some(user),
+            password_file: None,
+            password_fd: None,
+            peer: true,
+            proposes: Cell::new(false),
+            defaults_to_proxy: Cell::new(false),
+            timeout,
+        }
+    }
+
     /// Returns whether `--engine` was given.
     pub(crate) fn has_engine_option(&self) -> bool {
         !self.engines.is_empty()

@@ -196,7 +196,7 @@ pub(crate) fn prompt_twice(
     attempt()
 }
 
-fn from_file(path: &Path) -> Result<Secret, CliError> {
+pub(crate) fn from_file(path: &Path) -> Result<Secret, CliError> {
     read_password_file(path).map_err(|error| match error {
         IdentityError::TooOpen { path, mode } => CliError::Exposed {
             problem: format!("holds a password and has mode {mode:04o}"),

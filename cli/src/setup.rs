@@ -5,8 +5,10 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::{ArgGroup, Args};
+use hsm_certs::DnsName;
 use keycore_wire::DeviceName;
 
 use crate::account::Account;
@@ -17,8 +19,10 @@ use crate::output::Output;
 
 mod access_log;
 mod account;
+mod anchor;
 mod answers;
 mod certificate;
+mod clients;
 mod cluster;
 mod device;
 mod device_commands;
@@ -29,8 +33,13 @@ mod engines;
 mod files;
 mod handshake;
 mod interview;
+mod join;
+mod join_file;
+mod key_answers;
+mod key_machine;
 mod link;
 mod loopback;
+mod network;
 mod nginx;
 mod ports;
 mod program;
@@ -47,10 +56,16 @@ mod web_server;
 
 pub(crate) use device_commands::{AddDevice, CheckDevice, WrapUnseal};
 
-use answers::{Answers, NO_IMPORT_INTO_DEVICE, SAVED_ANSWERS, Source};
-use cluster::Cluster;
+use anchor::Anchor;
+use answers::{Answers, NO_IMPORT_INTO_DEVICE, SAVED_ANSWERS, Source, UnsealAnswer};
+use clients::Clients;
+use cluster::{Cluster, Location};
 use device::{NewDevice, Variable};
 use engines::{Requirements, Settings};
+use join::Remote;
+use join_file::JoinFile;
+use key_answers::KeyAnswers;
+use key_machine::KeyMachine;
 use link::Link;
 use proxy::Proxy;
 use report::Report;
@@ -68,6 +83,7 @@ const DEVICE_NAME: &str = "main";
 #[derive(Args)]
 #[command(group = ArgGroup::new("new_unseal").args(["unseal", "restore"]).multiple(true))]
 #[command(group = ArgGroup::new("backup_key").args(["identity", "shares"]).requires("restore"))]
+#[command(group = ArgGroup::new("layout").args(["engines_only", "add_proxy", "remove_proxy", "join"]))]
 pub(crate) struct Setup {
     /// File with the answers, in TOML; see docs/setup.md [default: /etc/hsm-proxy/setup.toml; if
     /// there is none, hsm prompts for them]
@@ -97,8 +113,7 @@ pub(crate) struct Setup {
     recovery_dir: Option<PathBuf>,
 
     /// Restore this backup instead of creating a cluster, and start all sites; see docs/backup.md
-    #[arg(long, value_name = "FILE", requires = "backup_key",
-          conflicts_with_all = ["answers", "device"])]
+    #[arg(long, value_name = "FILE", requires = "backup_key", conflicts_with = "device")]
     restore: Option<PathBuf>,
 
     /// Tar archive with the saved configuration; files that this machine has are kept
@@ -112,6 +127,29 @@ pub(crate) struct Setup {
     /// File with a custodian's share of that identity; once for each share
     #[arg(long = "share", value_name = "FILE")]
     shares: Vec<PathBuf>,
+
+    /// Set up a key machine: engines for proxies on other machines; see docs/key-machine.md
+    #[arg(long)]
+    engines_only: bool,
+
+    /// On a key machine, admit the web machine NAME, and write its join file to --out
+    #[arg(long, value_name = "NAME", value_parser = clients::parse_name, requires = "out",
+          conflicts_with_all = ["answers", "device", "new_unseal"])]
+    add_proxy: Option<DnsName>,
+
+    /// File for --add-proxy, readable by its owner only; never replaced
+    #[arg(long, value_name = "FILE", requires = "add_proxy",
+          conflicts_with_all = ["engines_only", "remove_proxy", "join"])]
+    out: Option<PathBuf>,
+
+    /// On a key machine, lock the web machine NAME out, and close its connections
+    #[arg(long, value_name = "NAME", value_parser = clients::parse_name,
+          conflicts_with_all = ["answers", "device", "new_unseal"])]
+    remove_proxy: Option<DnsName>,
+
+    /// Set up a web machine: a proxy that uses the engines of this file from --add-proxy
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["device", "new_unseal"])]
+    join: Option<PathBuf>,
 }
 
 impl Setup {
@@ -125,20 +163,37 @@ impl Setup {
             .map(|uri| NewDevice::new(uri, &self.device_env, self.pin_file.as_deref()))
             .transpose()?;
         let _lock = begin("hsm setup")?;
+        let timeout = connection.timeout();
+        let report = &Report::default();
+        if let Some(name) = self.add_proxy.as_ref().or(self.remove_proxy.as_ref()) {
+            self.change_clients(name, timeout, report)
+        } else if self.engines_only {
+            self.key_machine(new_device, timeout, report)
+        } else if self.join.is_some() || Remote::is_installed() {
+            self.web_machine(timeout, report)
+        } else {
+            self.single_machine(new_device, timeout, report)
+        }
+    }
+
+    fn single_machine(
+        &self,
+        new_device: Option<NewDevice>,
+        timeout: Duration,
+        report: &Report,
+    ) -> Result<Output, CliError> {
         let engine_program = program::find("hsm-engine")?;
         let proxy_program = program::find("hsm-proxy")?;
-        let report = Report::default();
-        let device_name = self.device_name()?;
+        let device_name = self.device_name(PROXY_CONFIGURATION)?;
         let recovery_dir = self.recovery_dir.as_deref();
         let engine_settings = Settings::read()?;
-        if let Some(method) = self.unseal {
-            engine_settings.check_unseal(method, recovery_dir)?;
-        }
-        let answers = self.answers(&proxy_program, device_name.is_some(), &report)?;
-        let timeout = connection.timeout();
+        let offers_tpm = self.check_unseal(&engine_settings)?;
+        let engines = interview::Engines::Local { has_device: device_name.is_some(), offers_tpm };
+        let answers = self.answers(&proxy_program, engines, report)?;
+        let unseal = self.unseal(answers.unseal, &engine_settings)?;
 
         // Find mistakes in the answers before creating anything or prompting for passwords.
-        let mut proxy = Proxy::plan(&proxy_program, &answers, &report)?;
+        let mut proxy = Proxy::plan(&proxy_program, &answers, None, report)?;
         cluster::check_admin_name(&answers, proxy.user())?;
         let needs_import =
             answers.certificate_files().iter().any(|site| !files::exists(&site.copy));
@@ -149,55 +204,144 @@ impl Setup {
         let web_server =
             answers.web_server.map(|kind| WebServer::plan(kind, proxy.user())).transpose()?;
 
-        let engine_account = Account::ensure("hsm-engine", None, &report)?;
-        let proxy_account = Account::ensure("hsm-proxy", Some(&engine_account), &report)?;
-        if let Source::Nginx(import) = &answers.source {
-            import.check_readable(&proxy_account)?;
-        }
+        let (engine_account, proxy_account) = ensure_accounts(&answers, report)?;
         let engine_service = Service::engine(engine_program, &engine_account);
         let proxy_service = Service::proxy(proxy_program, &proxy_account);
 
         let link =
-            device_name.map(|name| Link::prepare(name, &engine_account, &report)).transpose()?;
+            device_name.map(|name| Link::prepare(name, &engine_account, report)).transpose()?;
         if let Some(link) = &link {
             let sockets = engine_settings.socket_dir.as_deref();
-            let rate =
-                new_device.map(|device| device.ensure(link, sockets, &report)).transpose()?;
-            proxy.limit_clients(rate.flatten(), &report);
+            let rate = new_device.map(|device| device.ensure(link, sockets, report)).transpose()?;
+            proxy.limit_clients(rate.flatten(), report);
         }
         let link = link.as_ref();
         let requirements = Requirements {
-            proxy: &proxy_account,
+            proxy: Some(&proxy_account),
             web_server: web_server.as_ref().map(|server| &server.account),
             link,
-            unseal: self.unseal,
+            unseal,
             recovery_dir,
         };
-        let sockets = engines::ensure(&engine_service, &requirements, timeout, &report)?;
-        let cluster = Cluster {
-            sockets: &sockets,
-            timeout,
-            proxy_account: &proxy_account,
-            proxy_user: proxy.user(),
-            link,
-            report: &report,
-        };
+        let sockets = engines::ensure(&engine_service, &requirements, timeout, report)?;
+        proxy.use_sockets(&sockets);
+        let location = Location::Local { sockets: &sockets, proxy_account: Some(&proxy_account) };
+        let cluster = Cluster { location, timeout, proxy_user: proxy.user(), link, report };
         cluster.await_device()?;
-        let ca_password = cluster.ensure(&answers)?;
-        certificate::ensure(&cluster, &answers, ca_password, &report)?;
-        let url = proxy.ensure(&proxy_service, &sockets, timeout, &report)?;
-        if let Source::Nginx(import) = &answers.source {
-            import.report_remaining_steps(proxy.listen(), &report);
-        }
+        let ca_password = cluster.ensure(&proxy_account, &answers)?;
+        certificate::ensure(&cluster, &proxy_account, &answers, ca_password, report)?;
+        let url = proxy.ensure(&proxy_service, timeout, report)?;
         match web_server {
-            Some(server) => {
-                server.ensure(&answers.hosts[0], proxy.user(), &engine_account, &report)
-            }
-            None => {
-                loopback::warn(&answers.to, &report);
-                Ok(report.finish(&url))
-            }
+            Some(server) => server.ensure(&answers.hosts[0], proxy.user(), &engine_account, report),
+            None => Ok(finish_site(&answers, &proxy, &url, report)),
         }
+    }
+
+    fn key_machine(
+        &self,
+        new_device: Option<NewDevice>,
+        timeout: Duration,
+        report: &Report,
+    ) -> Result<Output, CliError> {
+        let program = program::find("hsm-engine")?;
+        let device_name = self.device_name(anchor::FILE)?;
+        let settings = Settings::read()?;
+        network::check_has_no_other_clients(&settings)?;
+        let offers_tpm = self.check_unseal(&settings)?;
+        let answers = KeyAnswers::obtain(self.answers.as_deref(), offers_tpm, report)?;
+        let unseal = self.unseal(answers.unseal, &settings)?;
+
+        let engine_account = &Account::ensure("hsm-engine", None, report)?;
+        let service = Service::engine(program, engine_account);
+        let link =
+            device_name.map(|name| Link::prepare(name, engine_account, report)).transpose()?;
+        let link = link.as_ref();
+        if let (Some(link), Some(device)) = (link, new_device) {
+            device.ensure(link, settings.socket_dir.as_deref(), report)?;
+            report.warn(format_args!(
+                "one client can use up the device unless each proxy limits it: see docs/devices.md"
+            ));
+        }
+        let recovery_dir = self.recovery_dir.as_deref();
+        let requirements =
+            Requirements { proxy: None, web_server: None, link, unseal, recovery_dir };
+        let sockets = &engines::ensure(&service, &requirements, timeout, report)?;
+        let location = Location::Local { sockets, proxy_account: None };
+        let proxy_user = &proxy::configured_user()?;
+        let cluster = &Cluster { location, timeout, proxy_user, link, report };
+        cluster.await_device()?;
+        let anchor = &Anchor { engine_account, sockets, timeout, report };
+        KeyMachine { cluster, anchor, answers: &answers }.ensure(None)?;
+        key_machine::proxy_password(cluster)?;
+        let listening = key_machine::await_ports(&service, &answers, cluster)?;
+        let next = "For each web machine, run hsm setup --add-proxy NAME --out NAME.join";
+        Clients::open(&Settings::read()?, anchor)?.finish(format!("{listening}. {next}"))
+    }
+
+    /// Adds or removes a web machine.
+    fn change_clients(
+        &self,
+        name: &DnsName,
+        timeout: Duration,
+        report: &Report,
+    ) -> Result<Output, CliError> {
+        let settings = Settings::read()?;
+        let Some(engine_account) = &Account::find("hsm-engine") else {
+            return Err(clients::not_a_key_machine("it has no user hsm-engine"));
+        };
+        let sockets = settings.sockets();
+        let anchor = Anchor { engine_account, sockets, timeout, report };
+        let clients = Clients::open(&settings, &anchor)?;
+        let Some(out) = &self.out else { return clients.remove(name) };
+        // The proxies' password is sent to any process that listens there.
+        engine_account.owners().check(sockets, trust::Kind::Directory)?;
+        let location = Location::Local { sockets, proxy_account: None };
+        let proxy_user = &proxy::configured_user()?;
+        clients.add(name, out, &Cluster { location, timeout, proxy_user, link: None, report })
+    }
+
+    fn web_machine(&self, timeout: Duration, report: &Report) -> Result<Output, CliError> {
+        if self.device.is_some() || self.unseal.is_some() {
+            let problem = "--device and --unseal are for the key machine that this one has joined";
+            return Err(CliError::Usage(problem.to_owned()));
+        }
+        let program = program::find("hsm-proxy")?;
+        let file = self.join.as_deref().map(JoinFile::read).transpose()?;
+        let remote = &match self.join.as_deref().zip(file.as_ref()) {
+            Some((path, file)) => Remote::from_join_file(path, file, timeout)?,
+            None => Remote::from_installed(timeout)?,
+        };
+        report.note(format_args!("the engines at {} answer", remote.engines.join(" and ")));
+        let answers = self.answers(&program, interview::Engines::Remote, report)?;
+        if answers.web_server.is_some() {
+            let problem = "`web-server` needs engines on this machine";
+            return Err(CliError::setup(CliError::USAGE, problem, answers.advice()));
+        }
+        if let Some(file) = answers.admin_password_file.as_ref().filter(|it| it.exists()) {
+            report.warn(format_args!(
+                "move {} off this machine, which needs no admin",
+                file.display()
+            ));
+        }
+        let proxy = Proxy::plan(&program, &answers, Some(remote), report)?;
+        certificate::check_files(&answers)?;
+        let location = Location::Remote(remote);
+        let cluster = Cluster { location, timeout, proxy_user: &remote.user, link: None, report };
+        cluster.check_has_ca(&answers)?;
+
+        // The proxy's unit names the engines' group.
+        let (_, account) = ensure_accounts(&answers, report)?;
+        if let Some(file) = &file {
+            join::install(file, &account, report)?;
+        }
+        proxy.check_uses(remote)?;
+        join::disable_local_engines(report)?;
+        certificate::ensure(&cluster, &account, &answers, None, report)?;
+        let url = proxy.ensure(&Service::proxy(program, &account), timeout, report)?;
+        if let Some(path) = self.join.as_deref().filter(|it| !files::is_inherited_descriptor(it)) {
+            report.warn(format_args!("delete {} here and on the key machine", path.display()));
+        }
+        Ok(finish_site(&answers, &proxy, &url, report))
     }
 
     fn restore(&self, backup: &Path, connection: &Connection) -> Result<Output, CliError> {
@@ -207,6 +351,10 @@ impl Setup {
         }
         if self.unseal == Some(AutoUnseal::Device) {
             let problem = "omit --unseal device: a restore unseals as the saved engine.toml says";
+            return Err(CliError::Usage(problem.to_owned()));
+        }
+        if self.answers.is_some() && !self.engines_only {
+            let problem = "omit --answers: a restore uses the saved configuration";
             return Err(CliError::Usage(problem.to_owned()));
         }
         let _lock = begin("hsm setup")?;
@@ -219,15 +367,44 @@ impl Setup {
             },
             unseal: self.unseal,
             recovery_dir: self.recovery_dir.as_deref(),
+            is_key_machine: self.engines_only,
+            answers: self.answers.as_deref(),
         };
         restore.run(connection)
     }
 
-    /// Returns the device for the sites' keys, if there is one.
-    fn device_name(&self) -> Result<Option<DeviceName>, CliError> {
+    /// Checks `--unseal`, and returns whether the interview offers the TPM instead.
+    fn check_unseal(&self, settings: &Settings) -> Result<bool, CliError> {
+        let recovery_dir = self.recovery_dir.as_deref();
+        if let Some(method) = self.unseal {
+            return settings.check_unseal(method, recovery_dir).map(|()| false);
+        }
+        Ok(unseal::has_tpm()
+            && !settings.has_store()
+            && settings.check_unseal(AutoUnseal::Tpm, recovery_dir).is_ok())
+    }
+
+    /// Returns the method of `--unseal`, or else that of the answers if the engines are new.
+    fn unseal(
+        &self,
+        answer: Option<UnsealAnswer>,
+        settings: &Settings,
+    ) -> Result<Option<AutoUnseal>, CliError> {
+        match answer {
+            Some(UnsealAnswer::Tpm) if self.unseal.is_none() && !settings.has_store() => {
+                settings.check_unseal(AutoUnseal::Tpm, None)?;
+                Ok(Some(AutoUnseal::Tpm))
+            }
+            _ => Ok(self.unseal),
+        }
+    }
+
+    /// Returns the device for the sites' keys, if there is one. Setup creates `later_file` after it
+    /// has bound the proxy's user to that device.
+    fn device_name(&self, later_file: &str) -> Result<Option<DeviceName>, CliError> {
         let name = DEVICE_NAME.parse().expect("a valid name");
         // Completing an interrupted run without the option must not create a software key.
-        let is_resumed = Link::is_configured(&name) && !files::exists(PROXY_CONFIGURATION.as_ref());
+        let is_resumed = Link::is_configured(&name) && !files::exists(later_file.as_ref());
         if self.device.is_none() && !is_resumed {
             return Ok(None);
         }
@@ -237,16 +414,34 @@ impl Setup {
     fn answers(
         &self,
         proxy: &Path,
-        has_device: bool,
+        engines: interview::Engines,
         report: &Report,
     ) -> Result<Answers, CliError> {
         if let Some(path) = &self.answers {
             return Answers::read(path, proxy);
         }
         let path = Path::new(SAVED_ANSWERS);
-        files::ensure(path, files::PUBLIC, report, || interview::run(proxy, has_device))?;
+        files::ensure(path, files::PUBLIC, report, || interview::run(proxy, engines))?;
         Answers::read(path, proxy)
     }
+}
+
+/// Returns the system users of the engines and of the proxy.
+fn ensure_accounts(answers: &Answers, report: &Report) -> Result<(Account, Account), CliError> {
+    let engine = Account::ensure("hsm-engine", None, report)?;
+    let proxy = Account::ensure("hsm-proxy", Some(&engine), report)?;
+    if let Source::Nginx(import) = &answers.source {
+        import.check_readable(&proxy)?;
+    }
+    Ok((engine, proxy))
+}
+
+fn finish_site(answers: &Answers, proxy: &Proxy<'_>, url: &str, report: &Report) -> Output {
+    if let Source::Nginx(import) = &answers.source {
+        import.report_remaining_steps(proxy.listen(), report);
+    }
+    loopback::warn(&answers.to, report);
+    report.finish(url)
 }
 
 /// Rejects the global connection options, which would otherwise be silently ignored.

@@ -192,6 +192,30 @@ impl Unrevoke {
     }
 }
 
+/// Revokes a certificate of `ca`, whose key belongs to the user, unless it is revoked.
+pub(crate) fn record_revocation(
+    engine: &UserClient,
+    ca: &Certificate,
+    certificate: &Certificate,
+) -> Result<(), CliError> {
+    if is_revoked(engine, ca, certificate)? {
+        return Ok(());
+    }
+    let revoked_at = Some(millis(OffsetDateTime::now_utc()));
+    let reason = Reason::PrivilegeWithdrawn as u8;
+    Registry::new(ca)?.set(engine, &Entry { revoked_at, reason, ..Entry::new(certificate)? })
+}
+
+/// Returns whether `ca`, whose key belongs to the user, has revoked a certificate.
+pub(crate) fn is_revoked(
+    engine: &UserClient,
+    ca: &Certificate,
+    certificate: &Certificate,
+) -> Result<bool, CliError> {
+    let serial = Entry::new(certificate)?.serial;
+    Ok(Registry::new(ca)?.revocations(engine)?.get(&serial).is_some_and(Entry::is_revoked))
+}
+
 /// Records a new certificate of `ca`. Returns whether that has succeeded, and any warnings.
 pub(super) fn record_issue(
     engine: &UserClient,

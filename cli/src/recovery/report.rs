@@ -34,6 +34,10 @@ const CHANGES: [&str; 16] = [
     "ImportRevocations",
 ];
 
+const CLIENT_ADVICE: &str = "\
+If the intruder had a machine with a client certificate, it can still connect and lock accounts.
+Lock it out with hsm setup --remove-proxy NAME: see \"After a break-in\" in docs/key-machine.md.";
+
 pub(super) struct Report<'a> {
     /// The user as it was before the recovery.
     pub(super) user: &'a UserInfo,
@@ -111,6 +115,7 @@ impl Report<'_> {
             ));
         }
         lines.extend([String::new(), self.ca_advice()]);
+        lines.extend([String::new(), CLIENT_ADVICE.to_owned()]);
         lines.join("\n")
     }
 

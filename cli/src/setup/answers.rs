@@ -49,6 +49,14 @@ pub(super) struct Answers {
     /// If `None`, setup uses port 80 where it is free.
     pub(super) redirect_listen: Option<Vec<SocketAddr>>,
     pub(super) admin_listen: Option<SocketAddr>,
+    pub(super) unseal: Option<UnsealAnswer>,
+}
+
+/// The answer `unseal`, which applies only to new engines.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum UnsealAnswer {
+    Tpm,
 }
 
 /// Where the site's certificate comes from.
@@ -129,6 +137,7 @@ impl Answers {
             listen: parsed.listen,
             redirect_listen: parsed.redirect_listen,
             admin_listen: parsed.admin_listen,
+            unseal: parsed.unseal,
         };
         if let Some(file) = parsed.nginx {
             if lacks_terms {
@@ -280,6 +289,7 @@ struct AnswersFile {
     listen: Option<Vec<SocketAddr>>,
     redirect_listen: Option<Vec<SocketAddr>>,
     admin_listen: Option<SocketAddr>,
+    unseal: Option<UnsealAnswer>,
     acme: Option<Table>,
 }
 

@@ -22,6 +22,7 @@ use super::report::Report;
 use super::service::PROXY_CONFIGURATION;
 use super::trust::Kind;
 use super::{files, handshake};
+use crate::account::Account;
 use crate::error::CliError;
 use crate::idempotency::idempotency_key;
 use crate::{cert, file, private_key};
@@ -53,13 +54,17 @@ pub(super) fn check_files(answers: &Answers) -> Result<(), CliError> {
 /// Ensures that the site has a key and a certificate. With ACME, the proxy creates both itself.
 pub(super) fn ensure(
     cluster: &Cluster<'_>,
+    proxy_account: &Account,
     answers: &Answers,
     ca_password: Option<Secret>,
     report: &Report,
 ) -> Result<(), CliError> {
     for files in answers.certificate_files() {
-        let ensure = if files.is_interim { ensure_interim } else { ensure_imported };
-        ensure(cluster, &files, &answers.advice(), report)?;
+        if files.is_interim {
+            ensure_interim(cluster, proxy_account, &files, &answers.advice(), report)?;
+        } else {
+            ensure_imported(cluster, &files, &answers.advice(), report)?;
+        }
     }
     if let Some(ca) = PasswordUser::ca(answers) {
         let path = answers.certificate_path();
@@ -110,6 +115,7 @@ fn ensure_imported(
 /// Like [`ensure_imported`], for a copy in the proxy's own directory, where root must not write.
 fn ensure_interim(
     cluster: &Cluster<'_>,
+    proxy_account: &Account,
     CertificateFiles { certificate, key, hosts, copy, .. }: &CertificateFiles<'_>,
     advice: &str,
     report: &Report,
@@ -119,8 +125,8 @@ fn ensure_interim(
         return Ok(());
     }
     let pem = import(cluster, hosts, certificate, key, advice)?.chain_pem();
-    cluster.proxy_account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
-    cluster.proxy_account.impersonate(|| {
+    proxy_account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
+    proxy_account.impersonate(|| {
         files::create_parent(copy)?;
         file::write(copy, pem.as_bytes(), files::PUBLIC, false)
     })?;
@@ -181,12 +187,12 @@ fn create_ca(key: &RemoteKey<'_>) -> Result<Certificate, hsm_certs::Error> {
     root_ca(key, &CaProfile { path_length: Some(0), ..CaProfile::new(name, valid_for(CA_DAYS)?) })
 }
 
-fn valid_for(days: u32) -> Result<Validity, hsm_certs::Error> {
+pub(super) fn valid_for(days: u32) -> Result<Validity, hsm_certs::Error> {
     Ok(Validity::starting(OffsetDateTime::now_utc(), Days::new(days)?))
 }
 
 /// Finds the user's key with this name, or generates a P-256 key.
-fn ensure_key<'a>(
+pub(super) fn ensure_key<'a>(
     session: &'a Session,
     name: &str,
     usage: Attributes,
@@ -289,7 +295,7 @@ fn with_advice(mut error: CliError, more: Option<&str>) -> CliError {
 }
 
 /// Reads the certificates of a file that may hold the private key, too.
-fn read_chain(path: &Path) -> Result<Certificate, CliError> {
+pub(super) fn read_chain(path: &Path) -> Result<Certificate, CliError> {
     let content = file::read_secret(files::trusted(path, Kind::File)?, MAX_FILE_LEN)?;
     Certificate::from_pem(&content).map_err(|error| invalid(path, error.to_string(), None))
 }
@@ -312,7 +318,7 @@ fn short_hash(bytes: &[u8]) -> String {
     data_encoding::HEXLOWER.encode(&sha256(bytes)[..4])
 }
 
-fn sha256(bytes: &[u8]) -> [u8; 32] {
+pub(super) fn sha256(bytes: &[u8]) -> [u8; 32] {
     let mut hash = [0; 32];
     hash.copy_from_slice(digest(&SHA256, bytes).as_ref());
     hash

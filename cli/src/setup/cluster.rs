@@ -11,11 +11,13 @@ use keycore_wire::{
     RefusalCode, Role, Secret, UserCreate, UserInfo, UserName, UserSetPeerUid,
 };
 
+use super::anchor::Anchor;
 use super::answers::{Answers, CA_USER, DEFAULT_ADMIN, Source};
+use super::join::Remote;
 use super::link::Link;
 use super::report::Report;
 use super::trust::Kind;
-use super::{engines, files, web_server};
+use super::{engines, files, key_machine, web_server};
 use crate::account::Account;
 use crate::connection::list_users;
 use crate::error::CliError;
@@ -26,11 +28,21 @@ use crate::password::{self, NewPassword};
 /// A connection that is logged in. In a cell, because rcgen signs through shared references.
 pub(super) type Session = RefCell<Client>;
 
-/// The running engines of this machine.
+/// The location of the engines, which decides how the proxy logs in.
+#[derive(Clone, Copy)]
+pub(super) enum Location<'a> {
+    /// In this socket directory. A key machine has no proxy, and so no account for it.
+    Local {
+        sockets: &'a Path,
+        proxy_account: Option<&'a Account>,
+    },
+    Remote(&'a Remote),
+}
+
+/// The running engines.
 pub(super) struct Cluster<'a> {
-    pub(super) sockets: &'a Path,
+    pub(super) location: Location<'a>,
     pub(super) timeout: Duration,
-    pub(super) proxy_account: &'a Account,
     pub(super) proxy_user: &'a UserName,
     /// The link of the device that gets the proxy's new keys.
     pub(super) link: Option<&'a Link>,
@@ -40,7 +52,11 @@ pub(super) struct Cluster<'a> {
 impl Cluster<'_> {
     /// Creates missing users, and binds the proxy's to the device. Returns the password of `ca` if
     /// that user is new, to avoid a second prompt.
-    pub(super) fn ensure(&self, answers: &Answers) -> Result<Option<Secret>, CliError> {
+    pub(super) fn ensure(
+        &self,
+        proxy_account: &Account,
+        answers: &Answers,
+    ) -> Result<Option<Secret>, CliError> {
         let admin = PasswordUser::admin(answers);
         let ca = PasswordUser::ca(answers);
         let crypto_users: Vec<_> =
@@ -55,7 +71,7 @@ impl Cluster<'_> {
         };
         self.as_password_user(&admin, password, |session| {
             let users = list(session)?;
-            self.ensure_proxy_user(session, &users, answers)?;
+            self.ensure_proxy_user(session, &users, proxy_account.uid, answers)?;
             self.bind_device(session)?;
             let Some(ca) = ca.filter(|ca| users.iter().all(|user| user.name != ca.name)) else {
                 return Ok(None);
@@ -66,15 +82,38 @@ impl Cluster<'_> {
         })
     }
 
+    /// Fails if a web machine's answers need a user that only the key machine can create.
+    pub(super) fn check_has_ca(&self, answers: &Answers) -> Result<(), CliError> {
+        let Some(ca) = PasswordUser::ca(answers) else { return Ok(()) };
+        if !self.proxy_sees_users(&[&ca.name])? {
+            return Err(CliError::setup(
+                CliError::REFUSED,
+                format!("\"own-ca\" needs the user {CA_USER}, which the key machine lacks"),
+                format!(
+                    "run hsm --user ADMIN user create {CA_USER} --role crypto-user there, then \
+                     this command again"
+                ),
+            ));
+        }
+        if let Some(file) = ca.file.filter(|it| it.exists() && !files::is_inherited_descriptor(it))
+        {
+            self.report.warn(format_args!(
+                "delete {} after setup: with it, an intruder here could issue certificates",
+                file.display()
+            ));
+        }
+        Ok(())
+    }
+
     /// Lets the proxy of a restored cluster log in with its uid on this machine. If the uid has
     /// changed, this needs an admin, by default the only one or `admin`.
     pub(super) fn restore_proxy_login(
         &self,
+        uid: u32,
         admin: Option<&UserName>,
         password: Option<Secret>,
     ) -> Result<(), CliError> {
         let name = self.proxy_user;
-        let uid = self.proxy_account.uid;
         let users = list(&RefCell::new(self.connect()?))?;
         let refused = |problem: String, advice: String| {
             CliError::setup(
@@ -91,6 +130,7 @@ impl Cluster<'_> {
                     let problem = format!("the proxy's uid {uid} would log in as {other}");
                     return Err(refused(problem, format!("run {change} or --none")));
                 }
+                Some(_) if *other == Anchor::user() => {}
                 Some(uid) => self.report.warn(format_args!(
                     "uid {uid} logs in as {other} without a password; if that is another program \
                      here: {change}"
@@ -139,17 +179,28 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// Runs `work` as the proxy's crypto user, without root's file permissions.
+    /// Runs `work` as the proxy's crypto user. With local engines, it lacks root's file permissions.
     pub(super) fn as_proxy<T: Send>(
         &self,
         work: impl FnOnce(&Session) -> Result<T, CliError> + Send,
     ) -> Result<T, CliError> {
-        let identity = Identity::with_process_uid(self.proxy_user.clone());
-        self.proxy_account.impersonate(|| {
+        let user = self.proxy_user.clone();
+        let log_in = |identity| {
             let mut client = self.connect()?;
             client.login(&identity)?;
             with_session(client, work)
-        })
+        };
+        match self.location {
+            Location::Local { proxy_account: Some(account), .. } => {
+                account.impersonate(|| log_in(Identity::with_process_uid(user)))
+            }
+            Location::Local { proxy_account: None, .. } => {
+                log_in(Identity::with_password(user, key_machine::proxy_password(self)?))
+            }
+            Location::Remote(remote) => {
+                log_in(Identity::with_password(user, remote.password.duplicate()))
+            }
+        }
     }
 
     /// Runs `work` as `user`. If a typed password is wrong, prompts for it again.
@@ -184,12 +235,15 @@ impl Cluster<'_> {
         }
     }
 
-    fn connect(&self) -> Result<Client, CliError> {
-        engines::connect(self.sockets, self.timeout)
+    pub(super) fn connect(&self) -> Result<Client, CliError> {
+        match self.location {
+            Location::Local { sockets, .. } => engines::connect(sockets, self.timeout),
+            Location::Remote(remote) => Ok(Client::connect(&remote.endpoints, self.timeout)?),
+        }
     }
 
     /// Creates the first admin, and returns its password.
-    fn activate(&self, admin: &PasswordUser<'_>) -> Result<Secret, CliError> {
+    pub(super) fn activate(&self, admin: &PasswordUser<'_>) -> Result<Secret, CliError> {
         let password = admin.new_password(self.report)?;
         let request = ActivateCluster { admin: admin.name.clone(), password: password.duplicate() };
         let outcome = self.connect()?.call(&request);
@@ -222,7 +276,7 @@ impl Cluster<'_> {
     }
 
     /// Has the proxy's future TLS keys generated in the device.
-    fn bind_device(&self, admin: &Session) -> Result<(), CliError> {
+    pub(super) fn bind_device(&self, admin: &Session) -> Result<(), CliError> {
         let Some(Link { name, .. }) = self.link else { return Ok(()) };
         let user = self.proxy_user.clone();
         let request =
@@ -255,10 +309,10 @@ impl Cluster<'_> {
         &self,
         admin: &Session,
         users: &[UserInfo],
+        uid: u32,
         answers: &Answers,
     ) -> Result<(), CliError> {
         let name = self.proxy_user;
-        let uid = self.proxy_account.uid;
         match users.iter().find(|user| user.name == *name) {
             None if answers.web_server.is_some() => {
                 let file = Some(Path::new(web_server::PASSWORD_FILE));
@@ -277,7 +331,7 @@ impl Cluster<'_> {
         }
     }
 
-    fn create(
+    pub(super) fn create(
         &self,
         admin: &Session,
         name: &UserName,
@@ -301,13 +355,17 @@ impl Cluster<'_> {
 
 /// A user who logs in with a password.
 pub(super) struct PasswordUser<'a> {
-    name: UserName,
+    pub(super) name: UserName,
     file: Option<&'a Path>,
     /// The key in the answers file that names the password file.
     setting: &'static str,
 }
 
 impl<'a> PasswordUser<'a> {
+    pub(super) fn new(name: UserName, file: Option<&'a Path>, setting: &'static str) -> Self {
+        Self { name, file, setting }
+    }
+
     fn admin(answers: &'a Answers) -> Self {
         let file = answers.admin_password_file.as_deref();
         Self { name: answers.admin.clone(), file, setting: "admin-password-file" }
@@ -316,8 +374,11 @@ impl<'a> PasswordUser<'a> {
     /// Returns the owner of the private CA's key, if the site uses that CA.
     pub(super) fn ca(answers: &'a Answers) -> Option<Self> {
         let Source::OwnCa { password_file } = &answers.source else { return None };
-        let name = CA_USER.parse().expect("a valid name");
-        Some(Self { name, file: password_file.as_deref(), setting: "ca-password-file" })
+        Some(Self::ca_with_file(password_file.as_deref()))
+    }
+
+    pub(super) fn ca_with_file(file: Option<&'a Path>) -> Self {
+        Self::new(CA_USER.parse().expect("a valid name"), file, "ca-password-file")
     }
 
     pub(super) fn password(&self) -> Result<Secret, CliError> {
@@ -330,7 +391,7 @@ impl<'a> PasswordUser<'a> {
 
     /// Returns a new password. A generated one is saved before it is used, so that it can't be
     /// lost.
-    fn new_password(&self, report: &Report) -> Result<Secret, CliError> {
+    pub(super) fn new_password(&self, report: &Report) -> Result<Secret, CliError> {
         if let Some(path) = self.file {
             files::ensure(path, files::PRIVATE, report, files::random_secret)?;
         }
@@ -373,6 +434,6 @@ fn with_session<T>(
     outcome
 }
 
-fn list(session: &Session) -> Result<Vec<UserInfo>, CliError> {
+pub(super) fn list(session: &Session) -> Result<Vec<UserInfo>, CliError> {
     list_users(|page| Ok(session.borrow_mut().call(page)?))
 }

@@ -1,5 +1,6 @@
 //! Section 2 of `docs/operations.md`: configures and starts the engines.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,13 +10,13 @@ use keycore_files::Resources;
 use keycore_wire::{ClusterState, DeviceName, InitializeBy, InitializeCluster, RefusalCode};
 use serde::Deserialize;
 
-use super::files;
 use super::link::{self, Link};
 use super::program::{command, has_credentials, has_systemd, query, run};
 use super::report::Report;
 use super::service::{ENGINE_CONFIGURATION, Service};
 use super::trust::Kind;
 use super::unseal::{self, AutoUnseal};
+use super::{files, network};
 use crate::account::Account;
 use crate::error::CliError;
 
@@ -32,7 +33,8 @@ const MAX_AUDIT_MIB: u64 = 10_240;
 
 /// Requirements for the engines' configuration.
 pub(super) struct Requirements<'a> {
-    pub(super) proxy: &'a Account,
+    /// `None` on a key machine.
+    pub(super) proxy: Option<&'a Account>,
     /// The workers of another server that uses the proxy's keys.
     pub(super) web_server: Option<&'a Account>,
     /// The link of the device that setup configures.
@@ -88,13 +90,19 @@ pub(super) fn start(
 ) -> Result<Engines, CliError> {
     let path = &service.configuration;
     files::ensure(path, files::PUBLIC, report, || {
-        let lines = Settings::default().missing_lines(requirements);
-        let table = Settings::default().missing_table(requirements);
         let sizes = size_lines(Resources::current(), audit_space(Path::new(STATE_DIRECTORY)));
+        let sized: Settings = toml::from_str(&sizes).expect("valid settings");
+        let lines = sized.missing_lines(requirements);
+        let table = sized.missing_table(requirements);
         let reference = files::reference_comment("engine-settings.md");
         Ok(format!("{reference}{lines}{sizes}{table}"))
     })?;
     let settings: Settings = files::read_toml(path)?;
+    // Before the operator is told to restart the engines, which would then fail to listen.
+    if requirements.proxy.is_none() || settings.allow_clients.is_some() {
+        network::check_has_no_other_clients(&settings)?;
+        network::prepare(&settings, report)?;
+    }
     let missing = [
         ("Insert above the first [table]", settings.missing_lines(requirements)),
         ("Append to the end", settings.missing_table(requirements)),
@@ -107,13 +115,13 @@ pub(super) fn start(
     if !lines.is_empty() {
         return Err(files::missing_settings(path, "is missing settings", &lines));
     }
-    let sockets = settings.socket_dir.clone().unwrap_or_else(|| SOCKET_DIRECTORY.into());
+    let sockets = settings.sockets().to_owned();
     let state = settings.state_directory();
     if !settings.audit_retention.contains_key("mib") {
         report.warn(format_args!(
             "the audit log has no size limit, and signing stops when the disk is full: add mib = \
              {} to [audit-retention] in {}",
-            audit_limit(audit_space(state), settings.replicas.unwrap_or(DEFAULT_REPLICAS)),
+            audit_limit(audit_space(state), settings.replicas()),
             path.display()
         ));
     }
@@ -206,6 +214,8 @@ pub(super) struct Settings {
     replicas: Option<u64>,
     socket_access: String,
     allow_uids: Vec<u32>,
+    pub(super) listen_tcp: Vec<SocketAddr>,
+    pub(super) allow_clients: Option<PathBuf>,
     unseal: String,
     unseal_file: Option<PathBuf>,
     cluster: Option<toml::Table>,
@@ -231,6 +241,18 @@ impl Settings {
         if files::exists(path) { files::read_toml(path) } else { Ok(Self::default()) }
     }
 
+    pub(super) fn replicas(&self) -> u64 {
+        self.replicas.unwrap_or(DEFAULT_REPLICAS)
+    }
+
+    pub(super) fn sockets(&self) -> &Path {
+        self.socket_dir.as_deref().unwrap_or(Path::new(SOCKET_DIRECTORY))
+    }
+
+    pub(super) fn has_custodians(&self) -> bool {
+        self.unseal == "custodians"
+    }
+
     pub(super) fn has_device(&self, name: &DeviceName) -> bool {
         self.device.iter().any(|device| device.name == *name)
     }
@@ -244,7 +266,7 @@ impl Settings {
         let has_store = self.has_store();
         let (is_configured, conflicts) = match method {
             AutoUnseal::Tpm => (unseal::has_tpm_credential(), self.starts_sealed()),
-            AutoUnseal::Device => (self.has_device_unseal(), self.unseal == "custodians"),
+            AutoUnseal::Device => (self.has_device_unseal(), self.has_custodians()),
         };
         if conflicts || self.unseal_file.is_some() || (has_store && !is_configured) {
             return Err(CliError::setup(
@@ -309,7 +331,7 @@ impl Settings {
 
     /// Returns whether the engines start without an unseal secret.
     pub(super) fn starts_sealed(&self) -> bool {
-        self.unseal == "custodians" || self.has_device_unseal()
+        self.has_custodians() || self.has_device_unseal()
     }
 
     /// Returns the table that is missing for the engines to accept the link.
@@ -322,7 +344,8 @@ impl Settings {
     fn missing_lines(&self, requirements: &Requirements<'_>) -> String {
         let Requirements { proxy, web_server, unseal, .. } = requirements;
         let mut lines = String::new();
-        let (new_uids, names): (Vec<_>, Vec<_>) = std::iter::once(proxy)
+        let (new_uids, names): (Vec<_>, Vec<_>) = proxy
+            .iter()
             .chain(web_server)
             .filter(|account| !self.allow_uids.contains(&account.uid))
             .map(|Account { uid, name, .. }| (*uid, format!("{uid} is {name}")))
@@ -334,6 +357,9 @@ impl Settings {
         }
         if self.socket_access != "group" {
             lines += "socket-access = \"group\"\n";
+        }
+        if proxy.is_none() {
+            lines += &network::missing_lines(self);
         }
         if *unseal == Some(AutoUnseal::Device) {
             if !self.has_device_unseal() {

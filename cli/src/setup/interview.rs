@@ -31,16 +31,23 @@ const SOURCES: &str = "Where does the certificate come from?
   files   an existing certificate and key, such as nginx's
 Certificate";
 
+const USE_TPM: &str = "Encrypt the unseal secret with this machine's TPM, so that a copied disk \
+                       reveals no key. You must then keep a recovery secret (yes or no)";
+
+/// The engines that the proxy will use.
+#[derive(Clone, Copy)]
+pub(super) enum Engines {
+    /// With a device, setup offers no source that would import a key.
+    Local { has_device: bool, offers_tpm: bool },
+    /// Those of a key machine, which has the admin.
+    Remote,
+}
+
 /// Prompts for all answers, and returns the content of an answers file. The executable `proxy`
-/// validates the answers that become part of its configuration. If setup `has_device`, it offers no
-/// source that would import a key.
-pub(super) fn run(proxy: &Path, has_device: bool) -> Result<String, CliError> {
-    if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
-        return Err(CliError::Usage(
-            "there is no terminal to prompt on: give --answers FILE, as in docs/setup.md"
-                .to_owned(),
-        ));
-    }
+/// validates the answers that become part of its configuration.
+pub(super) fn run(proxy: &Path, engines: Engines) -> Result<String, CliError> {
+    require_terminal("docs/setup.md")?;
+    let has_device = matches!(engines, Engines::Local { has_device: true, .. });
     let proxy_user = proxy::configured_user()?;
     let mut interview = Interview { proxy, has_device, answers: Table::new() };
     let is_new = !files::exists(PROXY_CONFIGURATION.as_ref());
@@ -56,16 +63,37 @@ pub(super) fn run(proxy: &Path, has_device: bool) -> Result<String, CliError> {
         source = interview.ask_source(&hosts)?;
         interview.set("certificate", source.as_str());
     }
-    let admin = question("Name of the admin", DEFAULT_ADMIN, |line| {
-        let name: UserName = line.parse().map_err(Retry::because)?;
-        if name == proxy_user || (source == "own-ca" && name.as_str() == CA_USER) {
-            return Err(Retry::because(format!("{name} is the name of a crypto user")));
+    if let Engines::Local { offers_tpm, .. } = engines {
+        let admin = question("Name of the admin", DEFAULT_ADMIN, |line| {
+            let name: UserName = line.parse().map_err(Retry::because)?;
+            if name == proxy_user || (source == "own-ca" && name.as_str() == CA_USER) {
+                return Err(Retry::because(format!("{name} is the name of a crypto user")));
+            }
+            Ok(name)
+        })?;
+        interview.set("admin", admin.as_str());
+        if offers_tpm {
+            offer_tpm(&mut interview.answers)?;
         }
-        Ok(name)
-    })?;
-    interview.set("admin", admin.as_str());
+    }
     let answers = interview.answers;
     Ok(format!("# Answers to hsm setup. Remove this file to be asked again.\n{answers}"))
+}
+
+/// Fails without a terminal. `page` describes the answers file.
+pub(super) fn require_terminal(page: &str) -> Result<(), CliError> {
+    if io::stdin().is_terminal() && io::stderr().is_terminal() {
+        return Ok(());
+    }
+    let problem = format!("there is no terminal to prompt on: give --answers FILE, as in {page}");
+    Err(CliError::Usage(problem))
+}
+
+pub(super) fn offer_tpm(answers: &mut Table) -> Result<(), CliError> {
+    if question(USE_TPM, "", yes_or_no)? {
+        answers.insert("unseal".to_owned(), "tpm".into());
+    }
+    Ok(())
 }
 
 struct Interview<'a> {
@@ -227,10 +255,10 @@ impl Interview<'_> {
 }
 
 /// The lines that explain why a question is repeated.
-struct Retry(String);
+pub(super) struct Retry(String);
 
 impl Retry {
-    fn because(reason: impl Display) -> Self {
+    pub(super) fn because(reason: impl Display) -> Self {
         Self(format!("{reason}\n"))
     }
 }
@@ -241,7 +269,7 @@ impl From<CliError> for Retry {
     }
 }
 
-fn yes_or_no(line: &str) -> Result<bool, Retry> {
+pub(super) fn yes_or_no(line: &str) -> Result<bool, Retry> {
     match line.to_ascii_lowercase().as_str() {
         "yes" => Ok(true),
         "no" => Ok(false),
@@ -261,7 +289,7 @@ fn absolute(line: &str) -> Result<PathBuf, Retry> {
 }
 
 /// Prompts until `parse` accepts the answer. An empty line selects `default`, if there is one.
-fn question<T>(
+pub(super) fn question<T>(
     text: &str,
     default: &str,
     parse: impl Fn(&str) -> Result<T, Retry>,

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use glob::MatchOptions;
@@ -14,6 +14,7 @@ use serde::Deserialize;
 use toml::{Table, Value};
 
 use super::answers::{Answers, Hosts, Source};
+use super::join::Remote;
 use super::program::{command, has_systemd, run};
 use super::report::Report;
 use super::service::{PROXY_CONFIGURATION, Service, is_active};
@@ -37,6 +38,8 @@ pub(super) struct Proxy<'a> {
     /// The plain HTTP addresses of a new configuration.
     redirect_listen: Vec<SocketAddr>,
     user: UserName,
+    /// The keys of `[hsm]` that name the engines, unless they are the default ones.
+    engine_keys: String,
     /// New connections per second that a new configuration allows each client.
     client_limit: Option<u32>,
 }
@@ -46,6 +49,7 @@ impl<'a> Proxy<'a> {
     pub(super) fn plan(
         program: &Path,
         answers: &'a Answers,
+        remote: Option<&Remote>,
         report: &Report,
     ) -> Result<Self, CliError> {
         let existing = ExistingConfig::read()?;
@@ -62,17 +66,47 @@ impl<'a> Proxy<'a> {
                 (listen, redirect_listen)
             }
         };
-        let user = user_of(existing.as_ref());
-        let proxy = Self { answers, existing, listen, redirect_listen, user, client_limit: None };
+        let user = remote.map_or_else(|| user_of(existing.as_ref()), |it| it.user.clone());
+        let engine_keys = remote.map(Remote::settings).unwrap_or_default();
+        let proxy = Self {
+            answers,
+            existing,
+            listen,
+            redirect_listen,
+            user,
+            engine_keys,
+            client_limit: None,
+        };
         proxy.validate(program)?;
         Ok(proxy)
+    }
+
+    /// Has a new configuration name the socket directory of the local engines.
+    pub(super) fn use_sockets(&mut self, sockets: &Path) {
+        if sockets != Path::new(SOCKET_DIRECTORY) {
+            self.engine_keys =
+                format!("engines = [{}]\n", Value::from(sockets.display().to_string()));
+        }
+    }
+
+    /// Fails if an existing configuration does not use the `remote` engines.
+    pub(super) fn check_uses(&self, remote: &Remote) -> Result<(), CliError> {
+        let Some(ExistingConfig { hsm, .. }) = &self.existing else { return Ok(()) };
+        if hsm.tls_certificate == Some(Remote::certificate_path())
+            && remote.engines.iter().all(|engine| hsm.engines.contains(engine))
+        {
+            return Ok(());
+        }
+        let lines =
+            format!("# In place of its [hsm] table; then restart the proxy.{}", self.hsm_table());
+        Err(files::missing_settings(PROXY_CONFIGURATION.as_ref(), "names other engines", &lines))
     }
 
     /// Has the proxy validate the settings that setup will write, or ask the operator to add.
     fn validate(&self, program: &Path) -> Result<(), CliError> {
         let Answers { path, hosts, to, .. } = self.answers;
         let text = match &self.existing {
-            None => self.configuration(Path::new(SOCKET_DIRECTORY)),
+            None => self.configuration(),
             // Without a colon, `to` names an `[[upstream]]` of the existing configuration.
             Some(existing) if existing.site_for(&hosts[0]).is_none() && to.contains(':') => {
                 self.hsm_table() + &site_table(hosts, &"site.pem".into(), to)
@@ -116,7 +150,6 @@ impl<'a> Proxy<'a> {
     pub(super) fn ensure(
         &self,
         service: &Service<'_>,
-        sockets: &Path,
         timeout: Duration,
         report: &Report,
     ) -> Result<String, CliError> {
@@ -124,7 +157,7 @@ impl<'a> Proxy<'a> {
         account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
         dns_helper::ensure(service, report)?;
         files::ensure(configuration, files::PUBLIC, report, || {
-            let text = self.configuration(sockets);
+            let text = self.configuration();
             let advice = match self.answers.source {
                 Source::Nginx(_) => {
                     "fix these files or nginx's configuration, and rerun hsm setup".to_owned()
@@ -268,7 +301,7 @@ impl<'a> Proxy<'a> {
         Ok(())
     }
 
-    fn configuration(&self, sockets: &Path) -> String {
+    fn configuration(&self) -> String {
         let answers = self.answers;
         let import = match &answers.source {
             Source::Nginx(import) => Some(&**import),
@@ -288,9 +321,6 @@ impl<'a> Proxy<'a> {
         }
         text.extend(import.map(|import| import.proxy_keys.to_string()));
         text += &self.hsm_table();
-        if sockets != Path::new(SOCKET_DIRECTORY) {
-            text += &format!("engines = [{}]\n", Value::from(sockets.display().to_string()));
-        }
         if let Some(limit) = self.client_limit {
             text += &format!(
                 "\n[limits]\n# The device signs each full handshake.\n\
@@ -320,7 +350,7 @@ impl<'a> Proxy<'a> {
     }
 
     fn hsm_table(&self) -> String {
-        format!("\n[hsm]\nuser = \"{}\"\n", self.user)
+        format!("\n[hsm]\nuser = \"{}\"\n{}", self.user, self.engine_keys)
     }
 
     fn acme_table(&self) -> String {
@@ -468,6 +498,12 @@ pub(super) fn configured_user() -> Result<UserName, CliError> {
     Ok(user_of(ExistingConfig::read()?.as_ref()))
 }
 
+/// Returns the engines of the configuration, if it presents the certificate of a join file to them.
+pub(super) fn remote_engines() -> Result<Option<Vec<String>>, CliError> {
+    let hsm = ExistingConfig::read()?.unwrap_or_default().hsm;
+    Ok((hsm.tls_certificate == Some(Remote::certificate_path())).then_some(hsm.engines))
+}
+
 fn user_of(existing: Option<&ExistingConfig>) -> UserName {
     let user = existing.and_then(|existing| existing.hsm.user.clone());
     user.unwrap_or_else(|| "web".parse().expect("a valid name"))
@@ -611,8 +647,11 @@ struct Listeners {
 }
 
 #[derive(Default, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
 struct Login {
     user: Option<UserName>,
+    engines: Vec<String>,
+    tls_certificate: Option<PathBuf>,
 }
 
 #[derive(Deserialize)]

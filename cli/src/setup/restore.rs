@@ -5,10 +5,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use keycore_backup::{BackupReader, Identity, Manifest};
-use keycore_wire::{BackupEndBy, ClusterInfo, ClusterState};
+use keycore_wire::{BackupEndBy, ClusterInfo, ClusterState, Secret};
 
-use super::cluster::Cluster;
+use super::anchor::Anchor;
+use super::clients::Clients;
+use super::cluster::{Cluster, Location};
 use super::engines::{self, Engines, Requirements, Settings};
+use super::key_answers::{KeyAnswers, SAVED_KEY_ANSWERS};
+use super::key_machine::{self, KeyMachine};
 use super::link::Link;
 use super::program::{self, command, has_systemd, run};
 use super::report::Report;
@@ -30,13 +34,17 @@ pub(super) struct Restore<'a> {
     pub(super) identity: &'a IdentityFiles,
     pub(super) unseal: Option<AutoUnseal>,
     pub(super) recovery_dir: Option<&'a Path>,
+    /// Whether the machine gets no proxy, and so the key machine's `answers` apply.
+    pub(super) is_key_machine: bool,
+    pub(super) answers: Option<&'a Path>,
 }
 
 impl Restore<'_> {
     pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         let Self { unseal, recovery_dir, .. } = *self;
         let engine_program = program::find("hsm-engine")?;
-        let proxy_program = program::find("hsm-proxy")?;
+        let proxy_program =
+            (!self.is_key_machine).then(|| program::find("hsm-proxy")).transpose()?;
         let timeout = connection.timeout();
         let report = &Report::default();
 
@@ -44,7 +52,11 @@ impl Restore<'_> {
         let identity = self.identity.read()?;
         let manifest = self.manifest(&identity)?;
         let admin_password = connection.configured_password()?;
-        let archive = self.saved.map(Archive::open).transpose()?;
+        let mut required = vec![ENGINE_CONFIGURATION];
+        if !self.is_key_machine {
+            required.push(PROXY_CONFIGURATION);
+        }
+        let archive = self.saved.map(|path| Archive::open(path, &required)).transpose()?;
         let settings = Settings::read()?;
         let has_store = settings.has_store();
         let is_configured = |file: &str| files::exists(file.as_ref());
@@ -52,19 +64,21 @@ impl Restore<'_> {
             return Err(existing_cluster("this machine already has a store", &settings));
         }
         if archive.is_none()
-            && ![ENGINE_CONFIGURATION, PROXY_CONFIGURATION].into_iter().all(is_configured)
+            && let Some(missing) = required.into_iter().find(|file| !is_configured(file))
         {
-            let problem = "this machine has no configuration of the engines and the proxy";
+            let problem = format!("this machine has no configuration: {missing} is missing");
             let advice = "add --saved ARCHIVE; see \"What to save\" in docs/backup.md";
             return Err(CliError::setup(CliError::USAGE, problem, advice));
         }
 
         let engine_account = Account::ensure("hsm-engine", None, report)?;
-        let proxy_account = Account::ensure("hsm-proxy", Some(&engine_account), report)?;
+        let proxy_account = (!self.is_key_machine)
+            .then(|| Account::ensure("hsm-proxy", Some(&engine_account), report))
+            .transpose()?;
+        let proxy_account = proxy_account.as_ref();
         let engine_service = Service::engine(engine_program, &engine_account);
-        let proxy_service = Service::proxy(proxy_program, &proxy_account);
         let requirements = Requirements {
-            proxy: &proxy_account,
+            proxy: proxy_account,
             web_server: None,
             link: None,
             unseal,
@@ -78,7 +92,7 @@ impl Restore<'_> {
         // No saved file may reach a machine that has another cluster.
         let started = has_store.then(start).transpose()?;
         if let Some(archive) = &archive {
-            archive.install(&engine_account, &proxy_account, report)?;
+            archive.install(&engine_account, proxy_account, report)?;
             if has_systemd() {
                 // The archive may have units or drop-ins.
                 run(command("systemctl").arg("daemon-reload"), "run this command again")?;
@@ -98,21 +112,41 @@ impl Restore<'_> {
 
         let proxy_user = proxy::configured_user()?;
         let cluster = Cluster {
-            sockets: &engines.sockets,
+            location: Location::Local { sockets: &engines.sockets, proxy_account },
             timeout,
-            proxy_account: &proxy_account,
             proxy_user: &proxy_user,
             link: None,
             report,
         };
-        cluster.restore_proxy_login(connection.user.as_ref(), admin_password)?;
+        if let Some(account) = proxy_account {
+            let password = admin_password.as_ref().map(Secret::duplicate);
+            cluster.restore_proxy_login(account.uid, connection.user.as_ref(), password)?;
+        }
         for link in &engines.links {
             // Sites with other keys work without this device.
             if let Err(error) = (Cluster { link: Some(link), ..cluster }).await_device() {
                 report.warn(error);
             }
         }
-        proxy::start_restored(&proxy_service, timeout, report)
+        let anchor =
+            Anchor { engine_account: &engine_account, sockets: &engines.sockets, timeout, report };
+        let mut listening = String::new();
+        if self.is_key_machine || files::exists(SAVED_KEY_ANSWERS.as_ref()) {
+            let mut answers = KeyAnswers::obtain(self.answers, false, report)?;
+            answers.admin = connection.user.clone().or(answers.admin);
+            KeyMachine { cluster: &cluster, anchor: &anchor, answers: &answers }
+                .ensure(admin_password)?;
+            listening = key_machine::await_ports(&engine_service, &answers, &cluster)?;
+        }
+        if engines.settings.allow_clients.is_some() {
+            Clients::open(&engines.settings, &anchor)?.admit_restored()?;
+        }
+        match proxy_program.zip(proxy_account) {
+            Some((program, account)) => {
+                proxy::start_restored(&Service::proxy(program, account), timeout, report)
+            }
+            None => Clients::open(&engines.settings, &anchor)?.finish(listening),
+        }
     }
 
     /// Reads the backup's manifest, and checks that the backup is encrypted to this identity.

@@ -7,12 +7,14 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use toml::Spanned;
 
+use super::clients::{self, ADMITTED, RESTORED};
 use super::engines::Settings;
+use super::key_answers::SAVED_KEY_ANSWERS;
 use super::program::{command, run};
 use super::report::Report;
-use super::service::{ENGINE_CONFIGURATION, PROXY_CONFIGURATION};
+use super::service::ENGINE_CONFIGURATION;
 use super::trust::{Kind, Owners};
-use super::{files, link, proxy};
+use super::{files, link, network, proxy};
 use crate::account::Account;
 use crate::error::CliError;
 use crate::file;
@@ -33,18 +35,20 @@ pub(super) struct Archive {
 }
 
 impl Archive {
-    /// Checks that the archive has the configuration of the engines and the proxy.
-    pub(super) fn open(path: &Path) -> Result<Self, CliError> {
+    /// Checks that the archive has the `required` files.
+    pub(super) fn open(path: &Path, required: &[&str]) -> Result<Self, CliError> {
         let unreadable = |source| CliError::Read { path: path.to_owned(), source };
         let resolved = Owners::operators().check(path, Kind::File)?;
         let resolved = resolved.ok_or_else(|| unreadable(rustix::io::Errno::NOENT.into()))?;
         let listing = run(command("tar").arg("-tf").arg(&resolved), ARCHIVE_ADVICE)?;
         let members = listing.lines().map(|line| Path::new("/").join(line)).collect();
         let archive = Self { path: resolved, members };
-        let required = [ENGINE_CONFIGURATION, PROXY_CONFIGURATION];
-        if let Some(missing) = required.into_iter().find(|file| !archive.contains(file)) {
+        if let Some(missing) = required.iter().find(|file| !archive.contains(file)) {
             let problem = format!("it does not contain {missing}");
-            let advice = Some(ARCHIVE_ADVICE.to_owned());
+            let advice = Some(match archive.contains(SAVED_KEY_ANSWERS) {
+                true => "to restore a key machine, add --engines-only".to_owned(),
+                false => ARCHIVE_ADVICE.to_owned(),
+            });
             return Err(CliError::Content { path: path.to_owned(), problem, advice });
         }
         Ok(archive)
@@ -54,11 +58,12 @@ impl Archive {
         self.members.iter().any(|member| member.starts_with(path))
     }
 
-    /// Installs the files that this machine lacks, and creates the users of the other services.
+    /// Installs the files that this machine lacks, and creates the users of the other services. A
+    /// key machine has no `proxy`.
     pub(super) fn install(
         &self,
         engine: &Account,
-        proxy: &Account,
+        proxy: Option<&Account>,
         report: &Report,
     ) -> Result<(), CliError> {
         // tar gives the files of an unknown user its old uid, which may be another user's here.
@@ -85,24 +90,42 @@ impl Archive {
             return Err(CliError::Content { path: self.path.clone(), problem, advice });
         }
         let settings: Settings = files::read_toml(&configuration)?;
-        let text = with_local_uids(
+        let mut text = with_local_uids(
             &configuration,
             proxy,
             device_link.as_ref(),
             store_link.as_ref(),
             report,
         )?;
+        // The archive of a single machine lacks these.
+        if proxy.is_none() && settings.listen_tcp.is_empty() {
+            text.insert_str(0, &network::missing_lines(&settings));
+        }
         file::write(&configuration, text.as_bytes(), files::PUBLIC, true)?;
-        for path in settings.replaced_by_restore().iter().map(|path| staged(path)) {
-            // Never delete through a link in the archive, which may lead out of it.
-            let parent = path.parent().and_then(|parent| parent.canonicalize().ok());
-            if files::exists(&path) && parent.is_some_and(|parent| parent.starts_with(&real_root)) {
+        // Never change anything through a link in the archive, which may lead out of it.
+        let is_staged =
+            |path: &Path| path.canonicalize().is_ok_and(|it| it.starts_with(&real_root));
+        let state = Path::new(proxy::STATE_DIRECTORY);
+        let mut unwanted = settings.replaced_by_restore();
+        if proxy.is_none() {
+            unwanted.push(state.to_owned());
+        }
+        for path in unwanted.iter().map(|path| staged(path)) {
+            if files::exists(&path) && path.parent().is_some_and(is_staged) {
                 remove(&path)?;
             }
         }
+        if let Some(directory) = settings.allow_clients.as_deref().map(staged)
+            && is_staged(&directory)
+        {
+            for name in clients::names_in(&directory, ADMITTED)? {
+                let [from, to] =
+                    [ADMITTED, RESTORED].map(|it| directory.join(format!("{name}.{it}")));
+                files::rename(&from, &to)?;
+            }
+        }
 
-        let state = Path::new(proxy::STATE_DIRECTORY);
-        if files::exists(&staged(state)) {
+        if let Some(proxy) = proxy.filter(|_| files::exists(&staged(state))) {
             let owner = format!("{}:", proxy.name);
             run(command("chown").args(["-hR", &owner]).arg(staged(state)), RETRY_ADVICE)?;
         }
@@ -168,10 +191,10 @@ fn remove(path: &Path) -> Result<(), CliError> {
 }
 
 /// A private directory that is removed when it is dropped, or else by the next run.
-struct Scratch(PathBuf);
+pub(super) struct Scratch(pub(super) PathBuf);
 
 impl Scratch {
-    fn create(path: PathBuf) -> Result<Self, CliError> {
+    pub(super) fn create(path: PathBuf) -> Result<Self, CliError> {
         if Owners::operators().check(&path, Kind::Directory)?.is_some() {
             remove(&path)?;
         }
@@ -205,7 +228,7 @@ struct LinkUid {
 /// programs here.
 fn with_local_uids(
     path: &Path,
-    proxy: &Account,
+    proxy: Option<&Account>,
     device_link: Option<&Account>,
     store_link: Option<&Account>,
     report: &Report,
@@ -221,7 +244,10 @@ fn with_local_uids(
                 allowed.get_ref()
             ));
         }
-        edits.push((allowed.span(), format!("[{}]", proxy.uid), proxy.name));
+        edits.push(match proxy {
+            Some(proxy) => (allowed.span(), format!("[{}]", proxy.uid), proxy.name),
+            None => (allowed.span(), "[]".to_owned(), "no local proxy"),
+        });
     }
     for (link, tables) in [(device_link, &uids.device[..]), (store_link, uids.cluster.as_slice())] {
         let Some(link) = link else { continue };

@@ -256,6 +256,32 @@ impl Machine {
         })
     }
 
+    /// Like [`Self::run_interactive`], but answers the prompts in any order, and repeatedly.
+    pub fn run_with_answers(&self, line: &str, answers: &[(&str, &str)]) -> CommandOutput {
+        self.namespaces.run_interactive(&[], &self.repository(), line, |transcript| {
+            let prompt = transcript.rsplit('\n').next()?;
+            answers.iter().find(|(words, _)| prompt.contains(words)).map(|(_, answer)| *answer)
+        })
+    }
+
+    /// Links this machine's network to another's, in place of any earlier link. The addresses have
+    /// a prefix length.
+    ///
+    /// # Panics
+    ///
+    /// If a command fails.
+    pub fn connect(&self, address: &str, other: &Self, other_address: &str) {
+        self.run("ip link delete eth0");
+        let [own, peer] = [self, other].map(|machine| machine.namespaces.init_pid());
+        let add = format!("link add eth0 netns {own} type veth peer name eth0 netns {peer}");
+        run(Command::new(tool::require("ip")).args(add.split(' '))).success();
+        for (machine, address) in [(self, address), (other, other_address)] {
+            machine
+                .run(&format!("ip address add {address} dev eth0 && ip link set eth0 up"))
+                .success();
+        }
+    }
+
     /// Starts a program on the machine's network, with the files of the host.
     pub fn start_in_network(&self, program: &Path, arguments: &[&str]) -> Program {
         let mut command = Command::new("nsenter");

@@ -3,7 +3,8 @@
 use hsm_e2e::{Machine, tool, wait};
 use serde_json::{Value, json};
 
-use crate::recovery::{RESTORE_COMMAND, save};
+use crate::key_machine::{add_proxy, boot_key_machine};
+use crate::recovery::{RESTORE_COMMAND, TYPED, save};
 use crate::setup::{
     ANSWERS, ENGINE, PROXY, SETUP, assert_fails, documented_answers, machine,
     machine_without_systemd, read, serve, write,
@@ -277,7 +278,7 @@ fn a_tpm_serves_and_unseals() {
 
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, python3, swtpm"]
-fn systemd_unseals_with_the_tpm_until_the_boot_state_changes() {
+fn systemd_unseals_with_the_same_tpm_whatever_the_boot_state() {
     let machine = prepare(machine());
     start_tpm(&machine);
     let variable = format!("SYSTEMD_TPM2_DEVICE={RAW_TPM}");
@@ -305,14 +306,26 @@ fn systemd_unseals_with_the_tpm_until_the_boot_state_changes() {
     machine.reboot();
     await_page(&machine, "ECDSA");
     machine.run(&stop).success();
-    machine.run(&format!("tpm2 pcrextend --tcti={RAW_TPM} 7:sha256={}", "00".repeat(32))).success();
-    machine.run("! systemctl start hsm-engine").success();
+    let update = format!("tpm2 pcrextend --tcti={RAW_TPM} 7:sha256={}", "00".repeat(32));
+    machine.run(&format!("{update} && systemctl start hsm-engine")).success();
+    await_state(&machine, "active");
     machine.run(&stop).success();
+
+    // A credential of an older release works until the boot state changes.
     let creds = format!("{variable} systemd-creds");
+    let bind = format!(
+        "{creds} encrypt --with-key=tpm2 --tpm2-pcrs=7 --name=unseal \
+         /media/safe/hsm-unseal.secret /etc/hsm-engine/unseal.cred"
+    );
+    for line in [&bind, "systemctl start hsm-engine", &update, "! systemctl start hsm-engine"] {
+        machine.run(line).success();
+        machine.run(&stop).success();
+    }
     let heading = "### Encrypt the secret again";
     machine.follow_doc_section(&[UNSEAL_PAGE], heading, &[("systemd-creds", &creds)]);
     await_state(&machine, "active");
     machine.run(&stop).success();
+    machine.run(&update).success();
     machine.reboot();
     await_state(&machine, "active");
 
@@ -332,6 +345,45 @@ fn systemd_unseals_with_the_tpm_until_the_boot_state_changes() {
     new.run(&format!("{variable} {RESTORE_COMMAND} --unseal tpm {RECOVERY} {password}")).success();
     await_page(&new, "ECDSA");
     assert_no_unseal_secret_on_disk(&new);
+    new.run(&stop).success();
+    let credential = "/etc/hsm-engine/unseal.cred";
+    write(&new, credential, &read(&machine, credential));
+    new.run("! systemctl start hsm-engine").success();
+}
+
+#[test]
+#[ignore = "slow; needs privileged, systemd, iproute2, python3, softhsm, swtpm"]
+fn a_key_machine_uses_a_device_and_offers_the_tpm() {
+    let web = machine();
+    let keys = prepare(boot_key_machine(&web));
+    create_token(&keys);
+    start_tpm(&keys);
+    let variable = format!("SYSTEMD_TPM2_DEVICE={RAW_TPM}");
+    let manager = format!("[Manager]\nManagerEnvironment={variable}\n");
+    write(&keys, "/etc/systemd/system.conf", &manager);
+    keys.run("systemctl daemon-reload").success();
+    let device = format!("--device {SOFTHSM} --device-env {SOFTHSM_CONF} --pin-file /root/pin");
+    let answers = [
+        ("web machines reach", "192.0.2.7"),
+        ("CA of your own", "yes"),
+        ("Name of the admin", ""),
+        ("TPM", "yes"),
+        ("assword", TYPED),
+        ("Once more", TYPED),
+    ];
+    let setup = format!("{variable} hsm setup --timeout 100 --engines-only {device}");
+    assert!(keys.run_with_answers(&setup, &answers).success().contains("unseal.cred"));
+    keys.run("test ! -e /etc/hsm-engine/unseal").success();
+
+    add_proxy(&keys, "web1", &web);
+    write(&web, ANSWERS, &documented_answers().replace("ca-password-file", "#"));
+    web.run_with_answers(&format!("{SETUP} --join web1.join"), &answers).success();
+    crate::setup::assert_served(&web, "/etc/hsm-proxy/ca.pem", "www.example.org:443");
+    let count =
+        "pkcs11-tool --module /usr/lib/softhsm/libsofthsm2.so --list-objects --type privkey";
+    let objects =
+        keys.run(&format!("{SOFTHSM_CONF} {count} --token-label prod --login --pin {PIN}"));
+    assert_eq!(objects.success().matches("Private Key").count(), 1);
 }
 
 #[test]

@@ -1,0 +1,189 @@
+//! The trust anchor of a key machine, which certifies its engines and its web machines.
+//!
+//! Its key belongs to a crypto user without a password, which logs in by the engines' own uid. So a
+//! web machine can neither use nor lock that account, and root needs no password for it.
+
+use std::path::Path;
+use std::time::Duration;
+
+use hsm_certs::{
+    AlternativeName, CaProfile, Certificate, CertificateRequest, ClientKey, ClientProfile, Days,
+    Issuer, ServerNames, ServerProfile, Subject, SubjectText, Validity, root_ca,
+};
+use keycore_wire::{
+    Attributes, ClusterCertificateStatus, ClusterCsr, ClusterName, SetClusterCertificate, UserInfo,
+    UserName, UserSetPeerUid,
+};
+use time::OffsetDateTime;
+
+use super::certificate::{ensure_key, read_chain, sha256, valid_for};
+use super::cluster::{Cluster, Session};
+use super::files;
+use super::report::Report;
+use crate::account::Account;
+use crate::cert;
+use crate::connection::{Connection, UserClient};
+use crate::error::CliError;
+
+pub(super) const FILE: &str = "/etc/hsm-engine/trust-anchor.pem";
+
+/// The name in the cluster's certificate. It is not in DNS, so the address may change.
+pub(super) const TLS_NAME: &str = "hsm.internal";
+
+/// The name of the user, and the label of its key.
+const NAME: &str = "trust-anchor";
+
+const DAYS: u32 = 7300;
+
+pub(super) struct Anchor<'a> {
+    pub(super) engine_account: &'a Account,
+    pub(super) sockets: &'a Path,
+    pub(super) timeout: Duration,
+    pub(super) report: &'a Report,
+}
+
+impl Anchor<'_> {
+    pub(super) fn user() -> UserName {
+        NAME.parse().expect("a valid name")
+    }
+
+    /// Returns the anchor's certificate, if setup has created it.
+    pub(super) fn certificate() -> Result<Option<Certificate>, CliError> {
+        files::exists(FILE.as_ref()).then(|| read_chain(FILE.as_ref())).transpose()
+    }
+
+    /// Fails unless this anchor has issued the cluster's certificate.
+    pub(super) fn check_is_trusted(cluster: &ClusterCertificateStatus) -> Result<(), CliError> {
+        if Self::certificate()?.is_some_and(|it| sha256(it.der()) == cluster.trust_anchor_sha256) {
+            return Ok(());
+        }
+        Err(CliError::setup(
+            CliError::REFUSED,
+            format!("the cluster's trust anchor is not in {FILE}"),
+            "if setup created it, copy /etc/hsm-proxy/remote/trust-anchor.pem of a web machine \
+             there. With your own CA, see \"Engines on other machines\" in docs/cluster.md",
+        ))
+    }
+
+    pub(super) fn can_log_in(&self, users: &[UserInfo]) -> bool {
+        let uid = Some(self.engine_account.uid);
+        users.iter().any(|user| user.name.as_str() == NAME && user.peer_uid == uid)
+    }
+
+    /// Creates the anchor's user, or gives it the uid that the engines have after a restore.
+    pub(super) fn ensure_user(
+        &self,
+        cluster: &Cluster<'_>,
+        admin: &Session,
+        users: &[UserInfo],
+    ) -> Result<(), CliError> {
+        let name = Self::user();
+        let uid = self.engine_account.uid;
+        if self.can_log_in(users) {
+            return Ok(());
+        }
+        if let Some(UserInfo { name: other, .. }) = users.iter().find(|it| it.peer_uid == Some(uid))
+        {
+            return Err(CliError::setup(
+                CliError::REFUSED,
+                format!("the engines' own uid {uid} logs in as {other}"),
+                format!(
+                    "run hsm --user ADMIN user set-peer-uid {other} with --none or another \
+                     --peer-uid, then this command again"
+                ),
+            ));
+        }
+        if users.iter().all(|user| user.name != name) {
+            return cluster.create(admin, &name, None, Some(uid));
+        }
+        admin.borrow_mut().call(&UserSetPeerUid { name: name.clone(), peer_uid: Some(uid) })?;
+        self.report.created(format_args!("login of {name} by uid {uid}"));
+        Ok(())
+    }
+
+    /// Creates the anchor unless it exists, and gives the cluster a certificate from it.
+    pub(super) fn certify_cluster(&self, admin: &Session) -> Result<(), CliError> {
+        files::ensure(FILE.as_ref(), files::PUBLIC, self.report, || {
+            self.as_user(|engine| {
+                let key = ensure_key(engine.direct()?, NAME, Attributes::SIGN, self.report)?;
+                let name = format!("hsm-engine CA {}", key.info().id).parse();
+                let profile =
+                    CaProfile::new(name.map_err(hsm_certs::Error::from)?, valid_for(DAYS)?);
+                Ok(root_ca(&key, &CaProfile { path_length: Some(0), ..profile })?.pem())
+            })
+        })?;
+        let names = vec![ClusterName::Dns(TLS_NAME.to_owned())];
+        let request = admin.borrow_mut().call(&ClusterCsr { names })?;
+        let request = CertificateRequest::from_der(&request.der)?;
+        let issued = self.issue(|issuer, validity| {
+            let names = ServerNames::new([AlternativeName::Dns(TLS_NAME.parse()?)])?;
+            issuer.issue(request.subject_key(), &ServerProfile::new(names, validity))
+        })?;
+        admin.borrow_mut().call(&SetClusterCertificate {
+            chain: vec![issued.der().to_vec()],
+            trust_anchor: read_chain(FILE.as_ref())?.der().to_vec(),
+        })?;
+        self.report.created("the cluster's certificate");
+        Ok(())
+    }
+
+    pub(super) fn certify_client(
+        &self,
+        key: &ClientKey,
+        name: &SubjectText,
+    ) -> Result<Certificate, CliError> {
+        let subject = Subject { common_name: Some(name.clone()), organization: None };
+        let request = CertificateRequest::from_pem(key.request(&subject)?.as_bytes())?;
+        self.issue(|issuer, validity| {
+            let profile = ClientProfile { common_name: name.clone(), organization: None, validity };
+            issuer.issue_client(request.subject_key(), &profile)
+        })
+    }
+
+    /// Records a removal in the store, and so in later backups. Ignores other CAs' certificates.
+    pub(super) fn revoke(&self, client: &Certificate) -> Result<(), CliError> {
+        let Some(anchor) = Self::issuer_of(client)? else { return Ok(()) };
+        self.as_user(|engine| cert::record_revocation(engine, &anchor, client))
+    }
+
+    pub(super) fn has_revoked(&self, client: &Certificate) -> Result<bool, CliError> {
+        let Some(anchor) = Self::issuer_of(client)? else { return Ok(false) };
+        self.as_user(|engine| cert::is_revoked(engine, &anchor, client))
+    }
+
+    fn issuer_of(client: &Certificate) -> Result<Option<Certificate>, CliError> {
+        Ok(Self::certificate()?.filter(|anchor| client.verify_issuer(anchor).is_ok()))
+    }
+
+    /// Has `sign` issue a certificate that lasts until the anchor's last day, and records it.
+    fn issue(
+        &self,
+        sign: impl FnOnce(&Issuer<'_, '_>, Validity) -> Result<Certificate, hsm_certs::Error> + Send,
+    ) -> Result<Certificate, CliError> {
+        let anchor = read_chain(FILE.as_ref())?;
+        let now = OffsetDateTime::now_utc();
+        let days_left = (anchor.summary()?.not_after - now).whole_days();
+        let days = Days::new(u32::try_from(days_left).unwrap_or(0).max(1));
+        let validity = Validity::starting(now, days.map_err(hsm_certs::Error::from)?);
+        self.as_user(|engine| {
+            let session = engine.direct()?;
+            let key = ensure_key(session, NAME, Attributes::SIGN, self.report)?;
+            let issued = sign(&Issuer::new(anchor.pem().as_bytes(), &key)?, validity)?;
+            let guarded = cert::guard_own_key(session, &anchor);
+            let recorded = cert::Registry::new(&anchor)?.record(session, &issued);
+            for warning in [guarded, recorded].into_iter().flatten() {
+                self.report.warn(warning);
+            }
+            Ok(issued)
+        })
+    }
+
+    fn as_user<T: Send>(
+        &self,
+        work: impl FnOnce(&UserClient) -> Result<T, CliError> + Send,
+    ) -> Result<T, CliError> {
+        self.engine_account.impersonate(|| {
+            Connection::with_peer_login(Self::user(), self.sockets, self.timeout).as_user(work)
+        })
+    }
+}

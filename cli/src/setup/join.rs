@@ -1,0 +1,224 @@
+//! `hsm setup --join`: connects a web machine to the engines of a key machine.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use keycore_client::blocking::Client;
+use keycore_client::{Endpoint, Error, FailureKind, Identity, TlsFiles};
+use keycore_wire::{ListKeys, Logout, RefusalCode, Secret, UserName};
+
+use super::anchor::TLS_NAME;
+use super::certificate::read_chain;
+use super::engines::Settings;
+use super::join_file::{JoinFile, damaged};
+use super::program::{command, has_systemd, query, run};
+use super::report::Report;
+use super::saved::Scratch;
+use super::service::{ENGINE_CONFIGURATION, PROXY_CONFIGURATION};
+use super::trust::{Kind, Owners};
+use super::{files, proxy};
+use crate::account::Account;
+use crate::error::CliError;
+use crate::{file, password};
+
+/// The directory of the files below.
+const DIRECTORY: &str = "/etc/hsm-proxy/remote";
+const TRUST_ANCHOR: &str = "trust-anchor.pem";
+const CERTIFICATE: &str = "client.pem";
+const KEY: &str = "client.key";
+const PASSWORD: &str = "password";
+
+/// A private directory for those files while they are tested.
+const STAGING: &str = "/run/hsm-setup-join";
+
+/// The engines of a key machine, and this machine's proven access to them.
+pub(super) struct Remote {
+    pub(super) engines: Vec<String>,
+    pub(super) endpoints: Vec<Endpoint>,
+    pub(super) user: UserName,
+    pub(super) password: Secret,
+}
+
+impl Remote {
+    /// Returns whether an earlier run has joined this machine.
+    pub(super) fn is_installed() -> bool {
+        files::exists(&Self::certificate_path())
+    }
+
+    /// Proves the join file at `path` with a request to each engine. Changes nothing.
+    pub(super) fn from_join_file(
+        path: &Path,
+        file: &JoinFile,
+        timeout: Duration,
+    ) -> Result<Self, CliError> {
+        let installed = Path::new(DIRECTORY).join(TRUST_ANCHOR);
+        if files::exists(&installed) && read_chain(&installed)?.der() != file.trust_anchor.der() {
+            return Err(CliError::setup(
+                CliError::REFUSED,
+                "this machine has joined other engines, which have its sites' keys",
+                format!("to give up those keys, remove {DIRECTORY}, and run this command again"),
+            ));
+        }
+        let staging = Scratch::create(STAGING.into())?;
+        for (name, content, _) in contents(file) {
+            file::write(&staging.0.join(name), content.expose(), files::PRIVATE, false)?;
+        }
+        let endpoints = match endpoints(&staging.0, &file.engines) {
+            Err(CliError::Tls(_)) => return Err(damaged(path, "its key")),
+            Err(error) => return Err(damaged(path, error)),
+            Ok(endpoints) => endpoints,
+        };
+        let engines = file.engines.clone();
+        let password = file.password.duplicate();
+        let remote = Self { engines, endpoints, user: file.user.clone(), password };
+        remote.prove(path, timeout).map(|()| remote)
+    }
+
+    /// Like [`Self::from_join_file`], with the files that an earlier run has installed.
+    pub(super) fn from_installed(timeout: Duration) -> Result<Self, CliError> {
+        let directory = Path::new(DIRECTORY);
+        let Some(engines) = proxy::remote_engines()? else {
+            let problem = "this machine has begun to join a key machine";
+            let advice = format!("add --join FILE again; for local engines, remove {DIRECTORY}");
+            return Err(CliError::setup(CliError::USAGE, problem, advice));
+        };
+        let remote = Self {
+            endpoints: endpoints(directory, &engines)?,
+            engines,
+            user: proxy::configured_user()?,
+            password: password::from_file(&directory.join(PASSWORD))?,
+        };
+        remote.prove(PROXY_CONFIGURATION.as_ref(), timeout).map(|()| remote)
+    }
+
+    /// Returns the path by which a configuration shows that it uses these engines.
+    pub(super) fn certificate_path() -> PathBuf {
+        Path::new(DIRECTORY).join(CERTIFICATE)
+    }
+
+    /// Returns the keys of the proxy's `[hsm]` table, apart from `user`.
+    pub(super) fn settings(&self) -> String {
+        format!(
+            "engines = {}\npassword-file = \"{DIRECTORY}/{PASSWORD}\"\n\
+             tls-name = \"{TLS_NAME}\"\ntls-ca = \"{DIRECTORY}/{TRUST_ANCHOR}\"\n\
+             tls-certificate = \"{DIRECTORY}/{CERTIFICATE}\"\ntls-key = \"{DIRECTORY}/{KEY}\"\n",
+            toml::Value::from(self.engines.clone())
+        )
+    }
+
+    /// Tests every engine, because a closed port would otherwise show only in a failover.
+    /// `source` is the file with their addresses.
+    fn prove(&self, source: &Path, timeout: Duration) -> Result<(), CliError> {
+        let identity = Identity::with_password(self.user.clone(), self.password.duplicate());
+        let mut last = None;
+        for endpoint in &self.endpoints {
+            let request = || {
+                let mut client = Client::connect(core::slice::from_ref(endpoint), timeout)?;
+                client.login(&identity)?;
+                client.call(&ListKeys { after: None, limit: 1 }).map(|_| client)
+            };
+            last = Some(request().map_err(|error| self.explain(error, source))?);
+        }
+        // Ignore errors: the session expires anyway.
+        let _ = last.map(|mut client| client.call(&Logout));
+        Ok(())
+    }
+
+    fn explain(&self, error: Error, source: &Path) -> CliError {
+        let user = &self.user;
+        let advice = match &error {
+            Error::NoEngine { engines } => match engines.first().map(|it| it.kind()) {
+                Some(FailureKind::UntrustedCertificate) => format!(
+                    "compare the clocks of both machines (date -u), and correct the wrong one. If \
+                     they agree, another server has that address: correct `engines` in {}",
+                    source.display()
+                ),
+                Some(FailureKind::TlsAlert) => {
+                    "the key machine does not admit this machine. If it \
+                    was removed, get a new file from hsm setup --add-proxy. Otherwise repeat that \
+                    command, and check the key machine's clock (date -u)"
+                        .to_owned()
+                }
+                Some(FailureKind::Closed) => {
+                    "the engines may be sealed: see hsm cluster info on the key machine".to_owned()
+                }
+                _ => format!(
+                    "check that hsm-engine runs on the key machine, and that each firewall admits \
+                     that port. If the address is wrong, correct `engines` in {}, and `address` in \
+                     the key machine's /etc/hsm-engine/setup.toml",
+                    source.display()
+                ),
+            },
+            Error::Login(refusal) if refusal.code == RefusalCode::BadCredentials => format!(
+                "the password of {user} has changed, or its copy is damaged: get a new file from \
+                 hsm setup --remove-proxy and --add-proxy"
+            ),
+            _ => return error.into(),
+        };
+        CliError::Advised { error, advice: advice.into() }
+    }
+}
+
+/// Installs the content of a proven join file. It replaces that of an earlier one.
+pub(super) fn install(file: &JoinFile, proxy: &Account, report: &Report) -> Result<(), CliError> {
+    let directory = Path::new(DIRECTORY);
+    Owners::operators().check(directory, Kind::Directory)?;
+    for (name, content, mode) in contents(file) {
+        let path = directory.join(name);
+        let old = file::read_secret(&path, content.expose().len());
+        if old.is_ok_and(|old| *old == content.expose()) {
+            report.kept(path.display());
+        } else {
+            files::create_parent(&path)?;
+            file::write(&path, content.expose(), mode, true)?;
+            report.created(path.display());
+        }
+        if mode == files::PRIVATE {
+            proxy.chown_from_root(&path, Kind::Secret)?;
+        }
+    }
+    Ok(())
+}
+
+/// Keeps the proxy's unit from starting a packaged engine that has no configuration, and warns of
+/// keys that are still on this machine.
+pub(super) fn disable_local_engines(report: &Report) -> Result<(), CliError> {
+    let settings = Settings::read()?;
+    if settings.has_store() {
+        report.warn(format_args!(
+            "{} still has keys, which root on this machine can read: see \"Move from a single \
+             machine\" in docs/key-machine.md",
+            settings.state_directory().display()
+        ));
+    } else if has_systemd()
+        && !files::exists(ENGINE_CONFIGURATION.as_ref())
+        && !files::exists("/etc/systemd/system/hsm-engine.service".as_ref())
+        && query("systemctl", &["cat", "hsm-engine.service"]).is_some()
+    {
+        run(command("systemctl").args(["mask", "hsm-engine.service"]), "run this command again")?;
+        report.created("mask of hsm-engine.service");
+    }
+    Ok(())
+}
+
+/// Returns the name, the content and the mode of each file. The certificate is last, because later
+/// runs conclude from it that the others exist.
+fn contents(file: &JoinFile) -> [(&'static str, Secret, u32); 4] {
+    [
+        (TRUST_ANCHOR, Secret::new(file.trust_anchor.pem().into_bytes()), files::PUBLIC),
+        (PASSWORD, file.password.duplicate(), files::PRIVATE),
+        (KEY, Secret::new(file.key.as_bytes().to_vec()), files::PRIVATE),
+        (CERTIFICATE, Secret::new(file.certificate.pem().into_bytes()), files::PUBLIC),
+    ]
+}
+
+fn endpoints(directory: &Path, engines: &[String]) -> Result<Vec<Endpoint>, CliError> {
+    let mut addresses = Vec::new();
+    for engine in engines {
+        addresses.push(engine.parse().map_err(|error| CliError::Usage(format!("{error}")))?);
+    }
+    let [ca, certificate, key] =
+        [TRUST_ANCHOR, CERTIFICATE, KEY].map(|it| Some(directory.join(it)));
+    let name = TLS_NAME.parse().expect("a valid name");
+    Ok(TlsFiles { ca, certificate, key }.endpoints_with_server_name(Some(&name), addresses)?)
+}

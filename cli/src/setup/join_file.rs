@@ -1,0 +1,90 @@
+//! The secret file that gives one web machine access to the engines.
+
+use std::path::Path;
+
+use data_encoding::BASE64;
+use hsm_certs::Certificate;
+use keycore_wire::{Secret, UserName};
+use serde::Deserialize;
+use zeroize::Zeroizing;
+
+use super::files;
+use super::trust::Kind;
+use crate::error::CliError;
+
+pub(super) struct JoinFile {
+    pub(super) engines: Vec<String>,
+    pub(super) user: UserName,
+    pub(super) password: Secret,
+    pub(super) trust_anchor: Certificate,
+    pub(super) certificate: Certificate,
+    /// In PEM.
+    pub(super) key: Zeroizing<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+struct Fields {
+    engines: Vec<String>,
+    user: UserName,
+    password_base64: String,
+    trust_anchor: String,
+    certificate: String,
+    key: String,
+}
+
+impl JoinFile {
+    pub(super) fn read(path: &Path) -> Result<Self, CliError> {
+        let fields: Fields = match files::read_toml(files::trusted(path, Kind::Secret)?) {
+            Err(CliError::Content { problem, .. }) => return Err(damaged(path, problem)),
+            other => other?,
+        };
+        let key = Zeroizing::new(fields.key);
+        let password = BASE64.decode(Zeroizing::new(fields.password_base64).as_bytes());
+        let password = Secret::new(password.map_err(|_| damaged(path, "its password"))?);
+        let parse = |pem: &str, what| {
+            Certificate::from_pem(pem.as_bytes()).map_err(|_| damaged(path, what))
+        };
+        let trust_anchor = parse(&fields.trust_anchor, "its trust anchor")?;
+        let certificate = parse(&fields.certificate, "its certificate")?;
+        if [&trust_anchor, &certificate].iter().any(|it| it.verify_issuer(&trust_anchor).is_err()) {
+            return Err(damaged(path, "a certificate's signature is wrong"));
+        }
+        if fields.engines.is_empty() || fields.engines.iter().any(|it| !it.starts_with("tcp://")) {
+            return Err(damaged(path, "`engines` must list addresses like tcp://HOST:PORT"));
+        }
+        let Fields { engines, user, .. } = fields;
+        Ok(Self { engines, user, password, trust_anchor, certificate, key })
+    }
+
+    pub(super) fn to_text(&self) -> Zeroizing<String> {
+        let public = format!(
+            "# For hsm setup --join. Keep it secret: it lets a machine sign with the sites' keys.\n\
+             engines = {}\nuser = \"{}\"\ntrust-anchor = '''\n{}'''\ncertificate = '''\n{}'''\n",
+            toml::Value::from(self.engines.clone()),
+            self.user,
+            self.trust_anchor.pem(),
+            self.certificate.pem()
+        );
+        let password = self.password.expose();
+        // It must not grow, which would leave a copy behind.
+        let capacity = public.len() + self.key.len() + BASE64.encode_len(password.len()) + 64;
+        let mut text = Zeroizing::new(String::with_capacity(capacity));
+        text.extend([&public, "key = '''\n", &self.key, "'''\npassword-base64 = '"]);
+        BASE64.encode_append(password, &mut text);
+        text.push_str("'\n");
+        text
+    }
+}
+
+pub(super) fn damaged(path: &Path, detail: impl std::fmt::Display) -> CliError {
+    CliError::Content {
+        path: path.to_owned(),
+        problem: format!("this is no join file, or it is damaged: {detail}"),
+        advice: Some(
+            "copy it from the key machine again. If it is gone there, run hsm setup \
+             --remove-proxy and --add-proxy for a new one"
+                .to_owned(),
+        ),
+    }
+}

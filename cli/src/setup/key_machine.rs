@@ -1,0 +1,150 @@
+//! `hsm setup --engines-only`: the users and certificates of a machine that only holds the keys.
+//! See `docs/key-machine.md`.
+
+use std::path::Path;
+
+use keycore_client::Identity;
+use keycore_wire::{
+    ClusterInfo, ClusterState, Logout, RefusalCode, Secret, UserChangePassword, UserInfo, UserName,
+    UserSetPeerUid,
+};
+
+use super::anchor::Anchor;
+use super::cluster::{self, Cluster, PasswordUser, Session};
+use super::engines::Settings;
+use super::key_answers::KeyAnswers;
+use super::service::Service;
+use super::trust::Kind;
+use super::{files, network};
+use crate::error::CliError;
+use crate::password;
+
+/// The password of the proxies' crypto user, which goes into each join file.
+pub(super) const PASSWORD_FILE: &str = "/etc/hsm-engine/proxy.password";
+
+pub(super) struct KeyMachine<'a> {
+    pub(super) cluster: &'a Cluster<'a>,
+    pub(super) anchor: &'a Anchor<'a>,
+    pub(super) answers: &'a KeyAnswers,
+}
+
+impl KeyMachine<'_> {
+    /// Creates the missing users and certificates. It needs the admin's password only for those,
+    /// and prompts for it unless it is `given`.
+    pub(super) fn ensure(&self, given: Option<Secret>) -> Result<(), CliError> {
+        let Self { cluster, anchor, answers } = self;
+        let admin = answers.admin();
+        let mut client = cluster.connect()?;
+        let status = client.call(&ClusterInfo)?;
+        if let Some(certificate) = &status.certificate {
+            Anchor::check_is_trusted(certificate)?;
+        }
+        let password = if status.state != ClusterState::Active {
+            cluster.activate(&admin)?
+        } else if status.certificate.is_some()
+            && cluster.link.is_none()
+            && self.has_users(&cluster::list(&client.into())?)
+        {
+            cluster.report.kept("the cluster's users and certificate");
+            return Ok(());
+        } else {
+            given.map_or_else(|| admin.password(), Ok)?
+        };
+        cluster.as_password_user(&admin, password, |session| {
+            self.ensure_proxy_user(session)?;
+            cluster.bind_device(session)?;
+            let users = cluster::list(session)?;
+            if let Some(ca) = answers.ca().filter(|ca| find(&users, &ca.name).is_none()) {
+                cluster.create(session, &ca.name, Some(ca.new_password(cluster.report)?), None)?;
+            }
+            anchor.ensure_user(cluster, session, &users)?;
+            // Last, because later runs conclude from it that the other steps are done.
+            if status.certificate.is_none() {
+                anchor.certify_cluster(session)?;
+            }
+            Ok(())
+        })
+    }
+
+    fn has_users(&self, users: &[UserInfo]) -> bool {
+        find(users, self.cluster.proxy_user).is_some_and(|user| user.password)
+            && self.answers.ca().is_none_or(|ca| find(users, &ca.name).is_some())
+            && self.anchor.can_log_in(users)
+    }
+
+    /// Ensures that the proxies' user has a password, because a remote engine can't see a uid.
+    fn ensure_proxy_user(&self, admin: &Session) -> Result<(), CliError> {
+        let Cluster { proxy_user: name, report, .. } = *self.cluster;
+        let user = PasswordUser::new(name.clone(), Some(PASSWORD_FILE.as_ref()), "");
+        let users = cluster::list(admin)?;
+        let Some(existing) = find(&users, name) else {
+            return self.cluster.create(admin, name, Some(user.new_password(report)?), None);
+        };
+        if !existing.password {
+            let new = user.new_password(report)?;
+            let request = UserChangePassword { name: Some(name.clone()), current: None, new };
+            admin.borrow_mut().call(&request)?;
+            report.created(format_args!("password of {name}"));
+        }
+        // After a restore, the uid of the former machine's proxy may be that of these engines.
+        if existing.peer_uid == Some(self.anchor.engine_account.uid) {
+            admin.borrow_mut().call(&UserSetPeerUid { name: name.clone(), peer_uid: None })?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the password for a join file, after logging in with it.
+pub(super) fn proxy_password(cluster: &Cluster<'_>) -> Result<Secret, CliError> {
+    let name = cluster.proxy_user;
+    let failed = |problem: String| {
+        let advice = format!(
+            "write the current password of {name} to {PASSWORD_FILE} with mode 0600, and run this \
+             command again. If the account is locked, see \"After a break-in\" in \
+             docs/key-machine.md"
+        );
+        CliError::setup(CliError::PERMISSION, problem, advice)
+    };
+    let path = Path::new(PASSWORD_FILE);
+    if !files::exists(path) {
+        return Err(failed(format!("web machines need the password of {name}")));
+    }
+    let password = password::from_file(files::trusted(path, Kind::Secret)?)?;
+    let mut client = cluster.connect()?;
+    let identity = Identity::with_password(name.clone(), password.duplicate());
+    match client.login(&identity).map_err(CliError::from) {
+        Err(error)
+            if error.is_refusal(RefusalCode::BadCredentials)
+                || error.is_refusal(RefusalCode::AccountLocked) =>
+        {
+            return Err(failed(format!("{name} can't log in with {PASSWORD_FILE}: {error}")));
+        }
+        outcome => outcome?,
+    }
+    // Ignore errors: the session expires anyway.
+    let _ = client.call(&Logout);
+    Ok(password)
+}
+
+/// Waits until every replica listens on its port, and returns a line that names them.
+pub(super) fn await_ports(
+    service: &Service<'_>,
+    answers: &KeyAnswers,
+    cluster: &Cluster<'_>,
+) -> Result<String, CliError> {
+    let settings = Settings::read()?;
+    service.wait_until(cluster.timeout, || {
+        match network::closed_port(&settings, service.account) {
+            Some(port) => Err(format!(
+                "no engine listens on port {port}; after a change of the unit or of listen-tcp, \
+                 restart the engines"
+            )),
+            None => Ok(()),
+        }
+    })?;
+    Ok(format!("the engines listen at {}", answers.engines(&settings).join(" and ")))
+}
+
+fn find<'a>(users: &'a [UserInfo], name: &UserName) -> Option<&'a UserInfo> {
+    users.iter().find(|user| user.name == *name)
+}

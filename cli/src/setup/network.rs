@@ -1,0 +1,83 @@
+//! Opens the engines to web machines: their TCP ports, and the directory of admitted clients.
+
+use std::path::Path;
+
+use super::engines::Settings;
+use super::program::{command, has_systemd, query, run};
+use super::report::Report;
+use super::service::ENGINE_CONFIGURATION;
+use super::trust::{Kind, Owners};
+use super::{files, ports};
+use crate::account::Account;
+use crate::error::CliError;
+
+const CLIENTS_DIRECTORY: &str = "/etc/hsm-engine/clients";
+
+const DROP_IN: &str = "/etc/systemd/system/hsm-engine.service.d/network.conf";
+const DROP_IN_TEXT: &str = "\
+[Service]
+PrivateNetwork=no
+RestrictAddressFamilies=AF_INET AF_INET6
+# To admit only the web machines' network, name it here, and restart the engines.
+IPAddressAllow=any
+";
+
+/// The port of replica 0. The others follow it.
+const FIRST_PORT: u16 = 2223;
+
+/// Fails if the engines may have remote clients that `allow-clients` would lock out.
+pub(super) fn check_has_no_other_clients(settings: &Settings) -> Result<(), CliError> {
+    if settings.listen_tcp.is_empty() || settings.allow_clients.is_some() || !settings.has_store() {
+        return Ok(());
+    }
+    Err(CliError::setup(
+        CliError::REFUSED,
+        "these engines already accept every client of their trust anchor",
+        format!(
+            "add further clients as under \"Engines on other machines\" in docs/cluster.md. If \
+             there are none, remove `listen-tcp` from {ENGINE_CONFIGURATION}, and run this \
+             command again"
+        ),
+    ))
+}
+
+/// Returns the lines that are missing for the engines to accept web machines.
+pub(super) fn missing_lines(settings: &Settings) -> String {
+    let mut lines = String::new();
+    if settings.listen_tcp.is_empty() {
+        let mut addresses = Vec::new();
+        for port in (FIRST_PORT..).take(settings.replicas() as usize) {
+            // IPv6's wildcard, which comes last, accepts IPv4 too.
+            addresses.extend(ports::wildcard_addresses(port).pop());
+        }
+        lines += &format!("listen-tcp = {}\n", ports::to_toml(&addresses));
+    }
+    if settings.allow_clients.is_none() {
+        lines += &format!("allow-clients = \"{CLIENTS_DIRECTORY}\"\n");
+    }
+    lines
+}
+
+/// Creates what the engines need before they can start with those lines.
+pub(super) fn prepare(settings: &Settings, report: &Report) -> Result<(), CliError> {
+    let clients = settings.allow_clients.as_deref().unwrap_or(Path::new(CLIENTS_DIRECTORY));
+    if Owners::operators().check(clients, Kind::Directory)?.is_none() {
+        std::fs::create_dir_all(clients).map_err(files::unwritable(clients))?;
+        report.created(clients.display());
+    }
+    if !has_systemd() {
+        return Ok(());
+    }
+    // The operator's own drop-in may admit fewer networks.
+    let unit = query("systemctl", &["cat", "hsm-engine.service"]).unwrap_or_default();
+    if !unit.lines().any(|line| line.trim() == "PrivateNetwork=no") {
+        files::ensure(DROP_IN.as_ref(), files::PUBLIC, report, || Ok(DROP_IN_TEXT))?;
+    }
+    run(command("systemctl").arg("daemon-reload"), "fix that, and run this command again").map(drop)
+}
+
+/// Returns the first port of the configuration on which no engine listens.
+pub(super) fn closed_port(settings: &Settings, engine_account: &Account) -> Option<u16> {
+    let mut configured = settings.listen_tcp.iter().map(std::net::SocketAddr::port);
+    configured.find(|&port| !ports::has_listener(engine_account.uid, port))
+}
