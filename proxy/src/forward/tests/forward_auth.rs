@@ -89,7 +89,8 @@ fn proxy_credentials_are_for_the_service_and_preconditions_for_the_upstream() {
 fn the_service_gets_the_added_headers_that_describe_the_connection_and_no_constant() {
     on_worker(async {
         // The name, the rule's value, and what the service gets if the client sends `client`.
-        let cases: [(&str, &str, &[&str]); 10] = [
+        let cases: [(&str, &str, &[&str]); 11] = [
+            ("x_forwarded_proto", "$scheme", &[]),
             ("x-forwarded-cipher", "$ssl_cipher", &["TLS13_AES_128_GCM_SHA256"]),
             ("x-forwarded-for", "$http_x_claimed, $remote_addr", &["192.0.2.7"]),
             ("x-cipher", "$ssl_cipher", &["TLS13_AES_128_GCM_SHA256"]),
@@ -112,6 +113,7 @@ fn the_service_gets_the_added_headers_that_describe_the_connection_and_no_consta
             assert_eq!(values(&asked, name), expected, "{name}");
         }
         assert!(!asked.contains("forged"), "{asked}");
+        assert_eq!(values(&asked, "x-forwarded-proto"), ["https"]);
         assert_eq!(values(&seen.last(), "x-key"), ["secret"]);
     });
 }

@@ -4,6 +4,7 @@ use http::header::{AUTHORIZATION, COOKIE, HeaderName};
 use http::request::Parts;
 
 use crate::config::{AddedField, Part, Template, Variable};
+use crate::header_name::FoldedName;
 use crate::http::headers::RequestHead;
 use crate::http::variables::RequestInfo;
 
@@ -28,7 +29,7 @@ impl ConnectionHeaders {
             let parts = template.parts();
             let has_credentials = field.name == AUTHORIZATION || field.name == COOKIE;
             // The service decides by these, so a rule for the upstream must not change them.
-            let is_forwarding = FORWARDING_HEADERS.contains(&field.name.as_str());
+            let is_forwarding = FoldedName::new(&field.name).is_any(&FORWARDING_HEADERS);
             if has_credentials || is_forwarding || !parts.iter().any(describes_connection) {
                 continue;
             }
