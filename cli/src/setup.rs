@@ -4,6 +4,7 @@
 //! missing, so a run can complete an interrupted or partly manual setup.
 
 use std::fs::File;
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -190,7 +191,7 @@ impl Setup {
         let offers_tpm = self.check_unseal(&engine_settings)?;
         let engines = interview::Engines::Local { has_device: device_name.is_some(), offers_tpm };
         let answers = self.answers(&proxy_program, engines, report)?;
-        let unseal = self.unseal(answers.unseal, &engine_settings)?;
+        let unseal = self.unseal(answers.unseal, &engine_settings, report)?;
 
         // Find mistakes in the answers before creating anything or prompting for passwords.
         let mut proxy = Proxy::plan(&proxy_program, &answers, None, report)?;
@@ -243,13 +244,17 @@ impl Setup {
         timeout: Duration,
         report: &Report,
     ) -> Result<Output, CliError> {
+        if Remote::is_installed() {
+            let problem = "this machine has joined a key machine, and must not hold keys itself";
+            return Err(CliError::setup(CliError::REFUSED, problem, "use another machine"));
+        }
         let program = program::find("hsm-engine")?;
         let device_name = self.device_name(anchor::FILE)?;
         let settings = Settings::read()?;
         network::check_has_no_other_clients(&settings)?;
         let offers_tpm = self.check_unseal(&settings)?;
         let answers = KeyAnswers::obtain(self.answers.as_deref(), offers_tpm, report)?;
-        let unseal = self.unseal(answers.unseal, &settings)?;
+        let unseal = self.unseal(answers.unseal, &settings, report)?;
 
         let engine_account = &Account::ensure("hsm-engine", None, report)?;
         let service = Service::engine(program, engine_account);
@@ -328,13 +333,18 @@ impl Setup {
         let location = Location::Remote(remote);
         let cluster = Cluster { location, timeout, proxy_user: &remote.user, link: None, report };
         cluster.check_has_ca(&answers)?;
+        if proxy.uses_other_engines(remote) {
+            remote.check_replaces_local_engines(timeout)?;
+        }
 
         // The proxy's unit names the engines' group.
         let (_, account) = ensure_accounts(&answers, report)?;
         if let Some(file) = &file {
             join::install(file, &account, report)?;
         }
-        proxy.check_uses(remote)?;
+        if proxy.uses_other_engines(remote) {
+            return Err(proxy.missing_table());
+        }
         join::disable_local_engines(report)?;
         certificate::ensure(&cluster, &account, &answers, None, report)?;
         let url = proxy.ensure(&Service::proxy(program, &account), timeout, report)?;
@@ -358,6 +368,9 @@ impl Setup {
             return Err(CliError::Usage(problem.to_owned()));
         }
         let _lock = begin("hsm setup")?;
+        let report = &Report::default();
+        let answers = self.answers.as_deref().map(KeyAnswers::read).transpose()?;
+        let unseal = self.unseal(answers.and_then(|it| it.unseal), &Settings::read()?, report)?;
         let restore = Restore {
             backup,
             saved: self.saved.as_deref(),
@@ -365,12 +378,12 @@ impl Setup {
                 identity: self.identity.clone(),
                 shares: self.shares.clone(),
             },
-            unseal: self.unseal,
+            unseal,
             recovery_dir: self.recovery_dir.as_deref(),
             is_key_machine: self.engines_only,
             answers: self.answers.as_deref(),
         };
-        restore.run(connection)
+        restore.run(connection, report)
     }
 
     /// Checks `--unseal`, and returns whether the interview offers the TPM instead.
@@ -389,14 +402,21 @@ impl Setup {
         &self,
         answer: Option<UnsealAnswer>,
         settings: &Settings,
+        report: &Report,
     ) -> Result<Option<AutoUnseal>, CliError> {
-        match answer {
-            Some(UnsealAnswer::Tpm) if self.unseal.is_none() && !settings.has_store() => {
-                settings.check_unseal(AutoUnseal::Tpm, None)?;
-                Ok(Some(AutoUnseal::Tpm))
-            }
-            _ => Ok(self.unseal),
+        if answer.is_none() || self.unseal.is_some() {
+            return Ok(self.unseal);
         }
+        if settings.has_store() {
+            unseal::warn_without_tpm(report);
+            return Ok(None);
+        }
+        if !unseal::has_tpm_credential() && !std::io::stderr().is_terminal() {
+            let problem = "there is no terminal to show the recovery secret on: add --unseal tpm \
+                           --recovery-dir DIR";
+            return Err(CliError::Usage(problem.to_owned()));
+        }
+        settings.check_unseal(AutoUnseal::Tpm, None).map(|()| Some(AutoUnseal::Tpm))
     }
 
     /// Returns the device for the sites' keys, if there is one. Setup creates `later_file` after it

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use hsm_certs::{
     AlternativeName, CaProfile, Certificate, CertificateRequest, ClientKey, ClientProfile, Days,
-    Issuer, ServerNames, ServerProfile, Subject, SubjectText, Validity, root_ca,
+    Issuer, RemoteKey, ServerNames, ServerProfile, Subject, SubjectText, Validity, root_ca,
 };
 use keycore_wire::{
-    Attributes, ClusterCertificateStatus, ClusterCsr, ClusterName, SetClusterCertificate, UserInfo,
-    UserName, UserSetPeerUid,
+    Attributes, ClusterCertificateStatus, ClusterCsr, ClusterName, KeySelector, RefusalCode,
+    SetClusterCertificate, UserInfo, UserName, UserSetPeerUid,
 };
 use time::OffsetDateTime;
 
@@ -167,7 +167,11 @@ impl Anchor<'_> {
         let validity = Validity::starting(now, days.map_err(hsm_certs::Error::from)?);
         self.as_user(|engine| {
             let session = engine.direct()?;
-            let key = ensure_key(session, NAME, Attributes::SIGN, self.report)?;
+            let label = KeySelector::Label(NAME.parse().expect("a valid label"));
+            let key = match RemoteKey::load(session, label).map_err(CliError::from) {
+                Err(error) if error.is_refusal(RefusalCode::NotFound) => return Err(no_key()),
+                key => key?,
+            };
             let issued = sign(&Issuer::new(anchor.pem().as_bytes(), &key)?, validity)?;
             let guarded = cert::guard_own_key(session, &anchor);
             let recorded = cert::Registry::new(&anchor)?.record(session, &issued);
@@ -186,4 +190,13 @@ impl Anchor<'_> {
             Connection::with_peer_login(Self::user(), self.sockets, self.timeout).as_user(work)
         })
     }
+}
+
+fn no_key() -> CliError {
+    CliError::setup(
+        CliError::REFUSED,
+        format!("the engines lack the key of {FILE}, as in a backup from before that was made"),
+        "restore a newer backup. If there is none, delete that file, run hsm setup --engines-only, \
+         and add and join each web machine again",
+    )
 }

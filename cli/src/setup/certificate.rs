@@ -7,6 +7,7 @@ use hsm_certs::{
     AlternativeName, CaProfile, Certificate, Days, DnsName, Issuer, RemoteKey, ServerNames,
     ServerProfile, Validity, root_ca,
 };
+use keycore_client::Error;
 use keycore_wire::{
     Attributes, FindKey, GenerateKey, ImportKey, KeyAlgorithm, KeyInfo, KeyLabel, KeySelector,
     KeyTemplate, PlainKey, RefusalCode, Secret, SpkiSha256,
@@ -15,7 +16,7 @@ use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::PrivateKeyDer;
 use time::OffsetDateTime;
 
-use super::answers::{Answers, CA_FILE, CertificateFiles, site_name};
+use super::answers::{Answers, CA_FILE, CertificateFiles, NO_IMPORT_INTO_DEVICE, site_name};
 use super::cluster::{Cluster, PasswordUser, Session};
 use super::proxy::STATE_DIRECTORY;
 use super::report::Report;
@@ -237,7 +238,14 @@ fn import(
         template: KeyTemplate::new(label.clone(), Attributes::TLS_SERVER),
         key: PlainKey::Pkcs8(pkcs8),
     };
-    let outcome = cluster.as_proxy(|session| Ok(session.borrow_mut().call(&request)))?;
+    let outcome = match cluster.as_proxy(|session| Ok(session.borrow_mut().call(&request)))? {
+        // A web machine learns only now that the key machine has a device.
+        Err(Error::Refused(refusal)) if refusal.code == RefusalCode::PermissionDenied => {
+            let error = Error::Refused(refusal);
+            return Err(CliError::Advised { error, advice: NO_IMPORT_INTO_DEVICE.into() });
+        }
+        outcome => outcome,
+    };
     let what = format!("key {label}, from {}", key.display());
     cluster.report.record_creation(RefusalCode::AlreadyExists, outcome, what)?;
     Ok(chain)

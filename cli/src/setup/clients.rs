@@ -115,11 +115,18 @@ impl<'a> Clients<'a> {
         }
         let reloaded = self.reload(&format!("{name} is NOT locked out yet"));
         let recorded = certificate.and_then(|certificate| self.anchor.revoke(&certificate));
+        if let Err(error) = recorded {
+            let state = match reloaded {
+                Ok(()) => format!("{name} is locked out"),
+                Err(not_reloaded) => not_reloaded.to_string(),
+            };
+            return Err(CliError::setup(
+                CliError::TEMPORARY,
+                format!("{state}. The removal is not recorded for backups: {error}"),
+                "run this command again once the engines are running and unsealed",
+            ));
+        }
         reloaded?;
-        recorded.map_err(|error| {
-            let problem = format!("{name} is locked out, but backups don't record that: {error}");
-            CliError::setup(error.exit_code(), problem, "fix that, and run this command again")
-        })?;
         self.warn_of_other_machines();
         self.finish(format!(
             "{name} is locked out. Create a backup now, because an older one may admit it again. \

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Error, FailureKind, Identity, TlsFiles};
-use keycore_wire::{ListKeys, Logout, RefusalCode, Secret, UserName};
+use keycore_wire::{ClusterInfo, ListKeys, Logout, RefusalCode, Secret, UserName};
 
 use super::anchor::TLS_NAME;
 use super::certificate::read_chain;
@@ -16,7 +16,7 @@ use super::report::Report;
 use super::saved::Scratch;
 use super::service::{ENGINE_CONFIGURATION, PROXY_CONFIGURATION};
 use super::trust::{Kind, Owners};
-use super::{files, proxy};
+use super::{engines, files, proxy};
 use crate::account::Account;
 use crate::error::CliError;
 use crate::{file, password};
@@ -104,6 +104,23 @@ impl Remote {
              tls-certificate = \"{DIRECTORY}/{CERTIFICATE}\"\ntls-key = \"{DIRECTORY}/{KEY}\"\n",
             toml::Value::from(self.engines.clone())
         )
+    }
+
+    /// Fails if this machine's own engines have keys that the remote ones may lack.
+    pub(super) fn check_replaces_local_engines(&self, timeout: Duration) -> Result<(), CliError> {
+        let settings = Settings::read()?;
+        if !settings.has_store() {
+            return Ok(());
+        }
+        let local = engines::connect(settings.sockets(), timeout)?.call(&ClusterInfo)?;
+        if Client::connect(&self.endpoints, timeout)?.call(&ClusterInfo)?.cluster == local.cluster {
+            return Ok(());
+        }
+        Err(CliError::setup(
+            CliError::REFUSED,
+            "the keys of this machine's sites are in its own engines, and not in the key machine",
+            "follow \"Move from a single machine\" in docs/key-machine.md",
+        ))
     }
 
     /// Tests every engine, because a closed port would otherwise show only in a failover.

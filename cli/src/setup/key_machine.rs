@@ -100,8 +100,9 @@ pub(super) fn proxy_password(cluster: &Cluster<'_>) -> Result<Secret, CliError> 
     let failed = |problem: String| {
         let advice = format!(
             "write the current password of {name} to {PASSWORD_FILE} with mode 0600, and run this \
-             command again. If the account is locked, see \"After a break-in\" in \
-             docs/key-machine.md"
+             command again. If the account is locked, or a restore has brought back an old \
+             password, first give it that one: hsm --user ADMIN user change-password {name} \
+             --new-password-file {PASSWORD_FILE}"
         );
         CliError::setup(CliError::PERMISSION, problem, advice)
     };

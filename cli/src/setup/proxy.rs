@@ -89,17 +89,20 @@ impl<'a> Proxy<'a> {
         }
     }
 
-    /// Fails if an existing configuration does not use the `remote` engines.
-    pub(super) fn check_uses(&self, remote: &Remote) -> Result<(), CliError> {
-        let Some(ExistingConfig { hsm, .. }) = &self.existing else { return Ok(()) };
-        if hsm.tls_certificate == Some(Remote::certificate_path())
-            && remote.engines.iter().all(|engine| hsm.engines.contains(engine))
-        {
-            return Ok(());
-        }
-        let lines =
-            format!("# In place of its [hsm] table; then restart the proxy.{}", self.hsm_table());
-        Err(files::missing_settings(PROXY_CONFIGURATION.as_ref(), "names other engines", &lines))
+    /// Whether an existing configuration does not use the `remote` engines.
+    pub(super) fn uses_other_engines(&self, remote: &Remote) -> bool {
+        let Some(ExistingConfig { hsm, .. }) = &self.existing else { return false };
+        hsm.tls_certificate != Some(Remote::certificate_path())
+            || remote.engines.iter().any(|engine| !hsm.engines.contains(engine))
+    }
+
+    /// Returns the error that asks for the `[hsm]` table of the remote engines.
+    pub(super) fn missing_table(&self) -> CliError {
+        let lines = format!(
+            "# In place of its [hsm] table. Restart the proxy only if hsm-proxy check then passes.{}",
+            self.hsm_table()
+        );
+        files::missing_settings(PROXY_CONFIGURATION.as_ref(), "names other engines", &lines)
     }
 
     /// Has the proxy validate the settings that setup will write, or ask the operator to add.

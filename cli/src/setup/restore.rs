@@ -40,13 +40,12 @@ pub(super) struct Restore<'a> {
 }
 
 impl Restore<'_> {
-    pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
+    pub(super) fn run(&self, connection: &Connection, report: &Report) -> Result<Output, CliError> {
         let Self { unseal, recovery_dir, .. } = *self;
         let engine_program = program::find("hsm-engine")?;
         let proxy_program =
             (!self.is_key_machine).then(|| program::find("hsm-proxy")).transpose()?;
         let timeout = connection.timeout();
-        let report = &Report::default();
 
         // Find mistakes in the options before creating anything.
         let identity = self.identity.read()?;
@@ -131,8 +130,12 @@ impl Restore<'_> {
         let anchor =
             Anchor { engine_account: &engine_account, sockets: &engines.sockets, timeout, report };
         let mut listening = String::new();
-        if self.is_key_machine || files::exists(SAVED_KEY_ANSWERS.as_ref()) {
+        let has_web_machines = self.is_key_machine || files::exists(SAVED_KEY_ANSWERS.as_ref());
+        if has_web_machines {
             let mut answers = KeyAnswers::obtain(self.answers, false, report)?;
+            if answers.unseal.is_some() {
+                unseal::warn_without_tpm(report);
+            }
             answers.admin = connection.user.clone().or(answers.admin);
             KeyMachine { cluster: &cluster, anchor: &anchor, answers: &answers }
                 .ensure(admin_password)?;
@@ -141,12 +144,18 @@ impl Restore<'_> {
         if engines.settings.allow_clients.is_some() {
             Clients::open(&engines.settings, &anchor)?.admit_restored()?;
         }
-        match proxy_program.zip(proxy_account) {
+        let output = match proxy_program.zip(proxy_account) {
             Some((program, account)) => {
                 proxy::start_restored(&Service::proxy(program, account), timeout, report)
             }
             None => Clients::open(&engines.settings, &anchor)?.finish(listening),
+        }?;
+        // The backup may be older than a change of the password, or have a locked account.
+        if has_web_machines && let Err(error) = key_machine::proxy_password(&cluster) {
+            report.warn("the keys are restored, but the web machines may be unable to log in");
+            return Err(error);
         }
+        Ok(output)
     }
 
     /// Reads the backup's manifest, and checks that the backup is encrypted to this identity.

@@ -72,6 +72,16 @@ pub(super) fn has_tpm_credential() -> bool {
     files::exists(Path::new(CREDENTIAL))
 }
 
+/// Warns if the answers ask for the TPM, although existing engines don't use it.
+pub(super) fn warn_without_tpm(report: &Report) {
+    if !has_tpm_credential() {
+        report.warn(
+            "the answers have unseal = \"tpm\", but these engines were made without the TPM: to \
+             convert them, see \"Encrypt the secret again\" in docs/auto-unseal.md",
+        );
+    }
+}
+
 /// Returns whether setup has told systemd to load that credential.
 pub(super) fn has_tpm_drop_in() -> bool {
     files::exists(Path::new(DROP_IN))

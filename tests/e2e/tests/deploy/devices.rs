@@ -379,6 +379,10 @@ fn a_key_machine_uses_a_device_and_offers_the_tpm() {
     write(&web, ANSWERS, &documented_answers().replace("ca-password-file", "#"));
     web.run_with_answers(&format!("{SETUP} --join web1.join"), &answers).success();
     crate::setup::assert_served(&web, "/etc/hsm-proxy/ca.pem", "www.example.org:443");
+    crate::setup::self_signed(&web, "shop", "shop.example.org");
+    let files = "certificate = 'files'\ncertificate-file = 'shop.pem'\nkey-file = 'shop.key'\n";
+    write(&web, ANSWERS, &format!("host = 'shop.example.org'\nto = 'unix:/a'\n{files}"));
+    assert_fails(&web.run(SETUP), 77, "can't be imported into a device");
     let count =
         "pkcs11-tool --module /usr/lib/softhsm/libsofthsm2.so --list-objects --type privkey";
     let objects =

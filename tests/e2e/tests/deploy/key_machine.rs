@@ -6,7 +6,7 @@ use hsm_e2e::{CommandOutput, Machine, tool};
 use serde_json::{Value, json};
 
 use crate::acme::{LogOnFailure, await_success, start_ca};
-use crate::recovery::{BACKUP_PAGE, TYPED};
+use crate::recovery::{BACKUP_PAGE, RESTORE_COMMAND, TYPED, save};
 use crate::setup::{
     ANSWERS, ENGINE, PROXY, SETUP, assert_fails, assert_served, await_served, documented_answers,
     machine, read, self_signed, write,
@@ -207,14 +207,16 @@ fn the_guide_leads_through_setup_removal_and_restore() {
     let uid = keys.run("id -u hsm-engine").success();
     new.run(&format!("useradd --system --uid {} other", uid.trim())).success();
     drop(keys);
+    let restore = "hsm setup --engines-only --restore backup.age --saved hsm-config.tar.gz \
+                   --identity identity.txt";
+    let output = new.run_with_answers(restore, &answers);
+    assert!(output.code == Some(77) && output.stdout.contains("current password of web"));
+    write(&new, "/etc/hsm-engine/proxy.password", &password);
     let transcript = follow("### Replace the key machine", &[("keys", &new)], &answers);
     assert!(transcript.contains("web1 was removed, and stays out"), "{transcript}");
     assert!(transcript.ends_with("admitted web machines: web2\n"), "{transcript}");
     await_success(web2, &visit(8443));
     assert_fails(&web2.run(&format!("hsm {STOLEN} key list")), 69, "CertificateRevoked");
-    let add = "hsm setup --add-proxy web1 --out web1.join";
-    assert_fails(&new.run(add), 77, "write the current password of web");
-    write(&new, "/etc/hsm-engine/proxy.password", &password);
     add_proxy(&new, "web1", web1);
     web1.run("hsm setup --join web1.join").success();
 
@@ -332,6 +334,10 @@ fn each_mistake_is_explained_and_each_command_can_be_repeated() {
     let remove = "hsm setup --remove-proxy web1";
     assert_fails(&keys.run(remove), 75, "web1 is NOT locked out yet");
     write(keys, ENGINE, &good);
+    keys.run("systemctl stop hsm-engine").success();
+    assert_fails(&keys.run(remove), 75, "The removal is not recorded");
+    keys.run("systemctl start hsm-engine").success();
+    keys.await_engines();
     for _ in 0..2 {
         keys.run(remove).success();
     }
@@ -387,28 +393,41 @@ fn the_keys_of_a_single_machine_move_to_a_key_machine() {
     let web = &machine();
     write(web, ANSWERS, &documented_answers());
     web.run(SETUP).success();
+    let join = format!("{SETUP} --join web1.join");
+    let unrelated = boot_key_machine(web);
+    unrelated.run(ENGINES_ONLY).success();
+    add_proxy(&unrelated, "web1", web);
+    assert_fails(&web.run(&join), 1, "are in its own engines");
+    web.run("test ! -e /etc/hsm-proxy/remote").success();
+    drop(unrelated);
+
     let keys = &boot_key_machine(web);
-    crate::recovery::save(web, "", keys);
+    save(web, "", keys);
     keys.run("mv /etc/saved/hsm-admin.password /root").success();
     // The engines get the uid with which the proxy has logged in.
     let uid = web.run("id -u hsm-proxy").success();
     keys.run(&format!("useradd --system --uid {} hsm-engine", uid.trim())).success();
-    let restore = crate::recovery::RESTORE_COMMAND;
-    for _ in 0..2 {
-        keys.run(&format!("{restore} --engines-only --answers {KEY_ANSWERS}")).success();
-    }
+    let restore = format!("{RESTORE_COMMAND} --engines-only --answers {KEY_ANSWERS}");
+    let answers = read(keys, KEY_ANSWERS);
+    write(keys, KEY_ANSWERS, &format!("{answers}unseal = 'tpm'\n"));
+    assert_fails(&keys.run(&restore), 2, "add --unseal tpm --recovery-dir");
+    write(keys, KEY_ANSWERS, &answers);
+    keys.run(&restore).success();
+    write(keys, KEY_ANSWERS, &format!("{answers}unseal = 'tpm'\n"));
+    let again = keys.run(&restore);
+    assert!(again.code == Some(0) && again.stderr.contains("made without the TPM"), "{again:?}");
     add_proxy(keys, "web1", web);
 
-    let join = format!("{SETUP} --join web1.join");
     let table = assert_fails(&web.run(&join), 73, "names other engines");
     write(web, PROXY, &read(web, PROXY).replace("[hsm]\nuser = \"web\"\n", &table));
-    web.run("systemctl restart hsm-proxy").success();
+    web.run("hsm-proxy check && systemctl restart hsm-proxy").success();
     let output = web.run(&join);
     assert!(output.code == Some(0) && output.stderr.contains("still has keys"), "{output:?}");
     let remove = "systemctl disable --now hsm-engine && \
         rm -r /var/lib/hsm-engine /etc/hsm-engine /etc/systemd/system/hsm-engine.service";
     web.run(remove).success();
     web.run(SETUP).success();
+    assert_fails(&web.run("hsm setup --engines-only"), 1, "has joined a key machine");
     web.reboot();
     await_served(web, OWN_CA, SITE);
     web.run("test ! -e /run/hsm-engine").success();
