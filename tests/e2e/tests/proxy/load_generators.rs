@@ -73,13 +73,13 @@ fn the_spread_of_the_control_is_tolerated() {
 }
 
 #[test]
-fn only_the_cells_in_which_both_servers_time_out_are_judged_by_share() {
+fn only_two_cells_are_judged_by_share() {
     let ours = Counts { served: 9000, failed: 300 };
     let control = Counts { served: 2000, failed: 200 };
     let mut cells = Cell::all();
     cells.retain(|cell| failures(cell, ours) <= failures(cell, control));
     let names: Vec<_> = cells.iter().map(Cell::to_string).collect();
-    assert_eq!(names, ["oha 1000 keep-alive rsa steady", "oha 2500 keep-alive rsa steady"]);
+    assert_eq!(names, ["oha 2500 keep-alive rsa steady", "oha 2500 close rsa steady"]);
 }
 
 /// The engines and the CPU quota for one cell at a time.

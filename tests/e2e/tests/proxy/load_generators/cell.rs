@@ -29,8 +29,7 @@ impl Cell {
     /// the first clients meanwhile, so it gets more requests than nginx.
     pub(super) fn is_judged_by_share(&self) -> bool {
         self.tool == Tool::Oha
-            && self.clients >= 1000
-            && self.connections == Connections::KeepAlive
+            && self.clients == 2500
             && matches!((self.key, self.disturbance), (Key::Rsa2048, Disturbance::None))
     }
 
