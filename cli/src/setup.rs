@@ -280,7 +280,7 @@ impl Setup {
         key_machine::proxy_password(cluster)?;
         let listening = key_machine::await_ports(&service, &answers, cluster)?;
         let next = "For each web machine, run hsm setup --add-proxy NAME --out NAME.join";
-        Clients::open(&Settings::read()?, anchor)?.finish(format!("{listening}. {next}"))
+        Clients::open(&Settings::read()?, anchor)?.finish(&format!("{listening}. {next}"))
     }
 
     /// Adds or removes a web machine.

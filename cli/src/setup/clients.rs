@@ -82,7 +82,7 @@ impl<'a> Clients<'a> {
         }
         self.reload(&format!("{name} can't connect yet"))?;
         self.warn_of_other_machines();
-        self.finish(format!(
+        self.finish(&format!(
             "{name} is admitted. Copy {} to it, run hsm setup --join with that file there, and \
              delete both copies",
             out.display()
@@ -128,7 +128,7 @@ impl<'a> Clients<'a> {
         }
         reloaded?;
         self.warn_of_other_machines();
-        self.finish(format!(
+        self.finish(&format!(
             "{name} is locked out. Create a backup now, because an older one may admit it again. \
              After a break-in, also run hsm user recover: see docs/key-machine.md"
         ))
@@ -166,7 +166,7 @@ impl<'a> Clients<'a> {
     }
 
     /// Returns the result of a command, with the list of admitted machines.
-    pub(super) fn finish(&self, text: String) -> Result<Output, CliError> {
+    pub(super) fn finish(&self, text: &str) -> Result<Output, CliError> {
         let output = self.anchor.report.finish_with(format!("{text}\n{}", self.summary()?), None);
         Ok(output.with("proxies", self.names(ADMITTED)?.into()))
     }

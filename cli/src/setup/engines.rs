@@ -98,7 +98,7 @@ pub(super) fn start(
         Ok(format!("{reference}{lines}{sizes}{table}"))
     })?;
     let settings: Settings = files::read_toml(path)?;
-    // Before the operator is told to restart the engines, which would then fail to listen.
+    // The error below advises a restart, after which the engines must be able to listen.
     if requirements.proxy.is_none() || settings.allow_clients.is_some() {
         network::check_has_no_other_clients(&settings)?;
         network::prepare(&settings, report)?;

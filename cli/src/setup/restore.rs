@@ -148,7 +148,7 @@ impl Restore<'_> {
             Some((program, account)) => {
                 proxy::start_restored(&Service::proxy(program, account), timeout, report)
             }
-            None => Clients::open(&engines.settings, &anchor)?.finish(listening),
+            None => Clients::open(&engines.settings, &anchor)?.finish(&listening),
         }?;
         // The backup may be older than a change of the password, or have a locked account.
         if has_web_machines && let Err(error) = key_machine::proxy_password(&cluster) {
