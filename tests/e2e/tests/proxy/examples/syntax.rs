@@ -1,8 +1,8 @@
 //! Passes each TOML block of the README and the manual to the program that reads it.
 //!
 //! A block belongs to the proxy, unless its first line names another program's file, as in
-//! `# /etc/hsm-engine/engine.toml`. The answers of `hsm setup` have a unit test instead, because
-//! that command changes the machine.
+//! `# /etc/hsm-engine/engine.toml`. The answers of `hsm setup` have their own tests instead,
+//! because that command changes the machine.
 
 use std::fs;
 use std::path::Path;
@@ -104,7 +104,7 @@ impl Example {
             (Some("hsm-kms"), _) | (None, "kms-transit.md") => Reader::Kms,
             (Some("hsm"), _) => Reader::Pkcs11,
             (_, "setup.md" | "first-site.md") if !self.text.contains("[[site]]") => return None,
-            (_, "quick-start.md") => return None,
+            (_, "quick-start.md" | "key-machine.md") => return None,
             _ if self.text.contains("\nweb-server = ") => return None,
             _ => Reader::Proxy,
         })
