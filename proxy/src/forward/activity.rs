@@ -208,9 +208,15 @@ impl Activity {
         self.has_streams.store(has_streams, Relaxed);
     }
 
-    /// The start of a connection on which no request has begun, such as a browser's spare one.
+    /// Whether there is a request that may not be in flight: its task has not started yet, or it
+    /// was answered before the end of its body.
+    pub(super) fn has_open_request(&self) -> bool {
+        self.is_within_request() || self.has_streams.load(Relaxed) || self.has_pending_uploads()
+    }
+
+    /// The start of a connection on which no request was served, such as a browser's spare one.
     pub(super) fn unused_since(&self) -> Option<Instant> {
-        (!self.served.load(Relaxed) && !self.is_within_request()).then_some(self.start)
+        (!self.served.load(Relaxed)).then_some(self.start)
     }
 
     /// The end of the last request, unless one is in flight or there was none.

@@ -86,6 +86,9 @@ pub(super) fn evictable_since(
     protocol: Protocol,
     now: Instant,
 ) -> Option<Instant> {
+    if activity.has_open_request() {
+        return None;
+    }
     if let Some(start) = activity.unused_since() {
         return (now - start >= MIN_IDLE_TIME).then_some(start);
     }
@@ -103,4 +106,37 @@ pub(super) fn evictable_since(
         _ => return None,
     };
     (now - since >= MIN_IDLE_TIME).then_some(since)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::forward::activity::{InFlight, PendingUpload};
+
+    #[test]
+    fn a_request_that_is_not_in_flight_prevents_an_eviction() {
+        for was_used in [false, true] {
+            let activity = Arc::new(Activity::new());
+            if was_used {
+                drop(InFlight::begin(&activity, true));
+            }
+            let later = Instant::now() + Duration::from_secs(60);
+            let is_evictable = |protocol| evictable_since(&activity, protocol, later).is_some();
+
+            activity.count_heads(1, true);
+            assert!(!is_evictable(Protocol::Http1), "used: {was_used}");
+            activity.count_heads(1, false);
+            assert!(is_evictable(Protocol::Http1));
+
+            activity.set_has_streams(true);
+            assert!(!is_evictable(Protocol::Http2), "used: {was_used}");
+            activity.set_has_streams(false);
+            assert!(is_evictable(Protocol::Http2));
+
+            let upload = PendingUpload::begin(&activity);
+            assert!(!is_evictable(Protocol::Http3), "used: {was_used}");
+            drop(upload);
+            assert!(is_evictable(Protocol::Http3));
+        }
+    }
 }

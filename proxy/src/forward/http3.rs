@@ -54,7 +54,7 @@ const MAX_GOAWAY_DELAY: Duration = Duration::from_secs(2);
 /// is closed earlier, Chromium discards the response and repeats its request, even a POST.
 const READING_TIME: Duration = Duration::from_secs(5);
 
-/// The bytes per second at which a drain lets a client read a large response, like a small video.
+/// The bytes per second at which a client may read a large response, like a small video.
 const READING_RATE: u64 = 64 * 1024;
 
 const TOO_MUCH_UNREAD: Error =
@@ -69,6 +69,8 @@ struct Shared {
     field_sections: FieldSectionBudget,
     /// One bit per type of unidirectional stream that the client may open only once.
     opened_stream_types: Cell<u8>,
+    /// Until when a drain waits for the client to read its large responses, if it has had any.
+    reading_deadline: Cell<Option<Instant>>,
     /// Why the proxy closed the connection.
     failure: OnceCell<Error>,
 }
@@ -85,6 +87,7 @@ impl NewConnection {
             guard: RefCell::new(StreamGuard::new(resets)),
             field_sections: FieldSectionBudget::default(),
             opened_stream_types: Cell::new(0),
+            reading_deadline: Cell::new(None),
             failure: OnceCell::new(),
         });
         let closing = Notify::new();
@@ -155,7 +158,7 @@ async fn accept(shared: &Rc<Shared>, closing: &Notify, drain: &Shutdown) -> Resu
     let mut closed = pin!(closing.notified());
     let reading_time = READING_TIME.min(shared.client.forwarder.timeouts.drain / 2);
     // After a large response, only a drain closes before the client or the connection's timeouts.
-    while phase != Phase::Done || activity.reading_deadline().is_some() {
+    while phase != Phase::Done || shared.reading_deadline.get().is_some() {
         let next_phase = tokio::select! {
             biased;
             accepted = poll_fn(|cx| quic.poll_accept_bi(cx)) => {
@@ -247,14 +250,17 @@ impl Shared {
     /// long afterwards, and QUIC does not show when it has.
     fn record_large_response(&self, len: u64) {
         let time = Duration::from_secs(len / READING_RATE);
-        let deadline = Instant::now() + time.min(self.client.forwarder.timeouts.drain / 2);
-        self.client.activity.extend_reading(deadline);
+        let now = Instant::now();
+        // An eviction can choose another connection, but a drain must end in time.
+        self.client.activity.extend_reading(now + time);
+        let deadline = now + time.min(self.client.forwarder.timeouts.drain / 2);
+        self.reading_deadline.update(|earlier| earlier.max(Some(deadline)));
     }
 
     /// Completes once the proxy drains, and the client has had time to read its large responses.
     async fn await_reading(&self, drain: &Shutdown) {
         drain.clone().requested().await;
-        if let Some(deadline) = self.client.activity.reading_deadline() {
+        if let Some(deadline) = self.reading_deadline.get() {
             sleep_until(deadline).await;
         }
     }

@@ -54,6 +54,8 @@ fn the_oldest_idle_connection_of_any_version_is_closed() {
                 let mut visitor = HttpConnection::open(Client::new(&proxy), version, A).await;
                 visitor.get().await;
                 visitors.push(visitor);
+                // Idle time begins with the client's acknowledgement, which may be delayed.
+                tokio::time::sleep(Duration::from_millis(100)).await;
             }
             visitors.remove(0).closed().await;
             visitors[2].get().await;
