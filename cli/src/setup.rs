@@ -244,10 +244,7 @@ impl Setup {
         timeout: Duration,
         report: &Report,
     ) -> Result<Output, CliError> {
-        if Remote::is_installed() {
-            let problem = "this machine has joined a key machine, and must not hold keys itself";
-            return Err(CliError::setup(CliError::REFUSED, problem, "use another machine"));
-        }
+        check_may_hold_keys()?;
         let program = program::find("hsm-engine")?;
         let device_name = self.device_name(anchor::FILE)?;
         let settings = Settings::read()?;
@@ -368,6 +365,9 @@ impl Setup {
             return Err(CliError::Usage(problem.to_owned()));
         }
         let _lock = begin("hsm setup")?;
+        if self.engines_only {
+            check_may_hold_keys()?;
+        }
         let report = &Report::default();
         let answers = self.answers.as_deref().map(KeyAnswers::read).transpose()?;
         let unseal = self.unseal(answers.and_then(|it| it.unseal), &Settings::read()?, report)?;
@@ -462,6 +462,14 @@ fn finish_site(answers: &Answers, proxy: &Proxy<'_>, url: &str, report: &Report)
     }
     loopback::warn(&answers.to, report);
     report.finish(url)
+}
+
+fn check_may_hold_keys() -> Result<(), CliError> {
+    if Remote::is_installed() {
+        let problem = "this machine has joined a key machine, and must not hold keys itself";
+        return Err(CliError::setup(CliError::REFUSED, problem, "use another machine"));
+    }
+    Ok(())
 }
 
 /// Rejects the global connection options, which would otherwise be silently ignored.

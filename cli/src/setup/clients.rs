@@ -114,6 +114,10 @@ impl<'a> Clients<'a> {
             }
         }
         let reloaded = self.reload(&format!("{name} is NOT locked out yet"));
+        let advice = match certificate {
+            Ok(_) => "run this command again once the engines are running and unsealed",
+            Err(_) => "restore that file from a saved configuration, and run this command again",
+        };
         let recorded = certificate.and_then(|certificate| self.anchor.revoke(&certificate));
         if let Err(error) = recorded {
             let state = match reloaded {
@@ -123,7 +127,7 @@ impl<'a> Clients<'a> {
             return Err(CliError::setup(
                 CliError::TEMPORARY,
                 format!("{state}. The removal is not recorded for backups: {error}"),
-                "run this command again once the engines are running and unsealed",
+                advice,
             ));
         }
         reloaded?;

@@ -99,10 +99,10 @@ pub(super) fn proxy_password(cluster: &Cluster<'_>) -> Result<Secret, CliError> 
     let name = cluster.proxy_user;
     let failed = |problem: String| {
         let advice = format!(
-            "write the current password of {name} to {PASSWORD_FILE} with mode 0600, and run this \
-             command again. If the account is locked, or a restore has brought back an old \
-             password, first give it that one: hsm --user ADMIN user change-password {name} \
-             --new-password-file {PASSWORD_FILE}"
+            "write the current password of {name} to {PASSWORD_FILE} with mode 0600. If the \
+             account is locked, or a restore has brought back an old password, then run hsm \
+             --user ADMIN user change-password {name} --new-password-file {PASSWORD_FILE}. \
+             Finally, run this command again"
         );
         CliError::setup(CliError::PERMISSION, problem, advice)
     };

@@ -427,7 +427,10 @@ fn the_keys_of_a_single_machine_move_to_a_key_machine() {
         rm -r /var/lib/hsm-engine /etc/hsm-engine /etc/systemd/system/hsm-engine.service";
     web.run(remove).success();
     web.run(SETUP).success();
-    assert_fails(&web.run("hsm setup --engines-only"), 1, "has joined a key machine");
+    for option in ["", "--restore backup.age --identity identity.txt"] {
+        let output = web.run(&format!("hsm setup --engines-only {option}"));
+        assert_fails(&output, 1, "has joined a key machine");
+    }
     web.reboot();
     await_served(web, OWN_CA, SITE);
     web.run("test ! -e /run/hsm-engine").success();
