@@ -1,5 +1,5 @@
-//! The clients of `cargo xtask bench`: attackers, idle connections, a bystander, and loads for
-//! HTTP/3 and hsm-kms. Never shipped.
+//! The clients of `cargo xtask bench`: attackers, idle connections, a bystander, visitors, and
+//! loads for HTTP/3 and hsm-kms. Never shipped.
 
 mod bystander;
 mod flood;
@@ -8,6 +8,7 @@ mod idle;
 mod kms;
 mod slow;
 mod tls;
+mod visits;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -89,6 +90,21 @@ enum Command {
         #[arg(long, default_value_t = u64::MAX)]
         rounds: u64,
     },
+    /// Makes one request on each new connection, and reports the number of visits.
+    Visits {
+        #[command(flatten)]
+        visit: visits::Visit,
+        #[command(flatten)]
+        schedule: visits::Schedule,
+    },
+    /// Reads endless responses: prints `ready`, a report after --bytes, and continues until stdin
+    /// is closed.
+    Events {
+        #[command(flatten)]
+        visit: visits::Visit,
+        #[arg(long)]
+        bytes: usize,
+    },
     /// Encrypts and decrypts through the KMS, Transit or XKS API, and checks the replies.
     Kms(kms::Load),
 }
@@ -135,6 +151,8 @@ fn run(command: &Command) -> Result<(), Error> {
             run_http3_load(server, plan, Duration::from_secs(seconds))
                 .map_err(|error| error as Error)
         }
+        Command::Visits { visit, schedule } => visit.repeat(schedule).map_err(|it| it as Error),
+        Command::Events { visit, bytes } => visit.receive_events(*bytes).map_err(|it| it as Error),
         Command::Kms(load) => load.run(),
     }
 }

@@ -24,6 +24,7 @@ mod latency;
 mod machine;
 mod machines;
 mod memory;
+mod origin;
 mod overload;
 mod page;
 mod peers;
@@ -39,6 +40,7 @@ mod streams;
 mod tail;
 mod traffic;
 mod upstream;
+mod visits;
 
 use std::path::{Path, PathBuf};
 
@@ -55,7 +57,7 @@ use xtask::{release, tools};
 
 use scenario::{
     BASIC_BROWSER, FILES, HANDSHAKES, HTTP3, HYBRID_HANDSHAKES, MOSTLY_IDLE, OTHER_BROWSER, PLAIN,
-    PostQuantum, REQUESTS, RESUMED, STREAMS, Scenario, TRANSFER,
+    PostQuantum, REQUESTS, RESUMED, STREAMS, Scenario, TRANSFER, VISITS,
 };
 use steal::CpuTimes;
 use tail::Tail;
@@ -66,8 +68,8 @@ pub(crate) use html::plots::write_plots;
 const DEFAULT_CONCURRENCY: u16 = 64;
 
 /// The benchmarks that use many short rounds, because a machine's speed changes within seconds.
-const COMPARISONS: [&str; 7] =
-    ["latency", "handshakes", "resumed", "requests", "http3", "transfer", "files"];
+const COMPARISONS: [&str; 8] =
+    ["latency", "handshakes", "resumed", "requests", "visits", "http3", "transfer", "files"];
 
 /// Measures this proxy and its peers.
 #[derive(Args)]
@@ -159,6 +161,9 @@ enum Benchmark {
     /// A browser's GETs and POSTs, gzip, 1,000 and 10,000 connections and small responses, with
     /// JSON logs, compared with the faster of nginx and HAProxy.
     Traffic,
+    /// New connections with one request over each HTTP version, server-sent events, an HTTP/3
+    /// download, and an upstream without keep-alive. HTTP/3 needs peers that support QUIC.
+    Visits,
     /// The p99 of handshakes and of a browser's requests, at 60% of the slowest server's maximum.
     Latency,
     /// HTTP/3 connections and small responses, compared with TCP and with `--haproxy`, which must
@@ -216,7 +221,7 @@ enum Benchmark {
     /// with nginx on the same token.
     Device,
     /// Everything except files, streams, http3, overload, instructions, routes, machines, kms,
-    /// device, memory, page, traffic and latency.
+    /// device, memory, page, traffic, visits and latency.
     All,
 }
 
@@ -233,6 +238,7 @@ impl Benchmark {
             Self::Traffic => {
                 browser_scenarios().chain([&MOSTLY_IDLE]).chain(&REQUESTS).chain(&PLAIN).collect()
             }
+            Self::Visits => VISITS.iter().collect(),
             Self::Latency => BASIC_BROWSER.iter().chain([&HANDSHAKES[0]]).collect(),
             Self::Http3 => HTTP3.iter().chain([&HANDSHAKES[0], &REQUESTS[1]]).collect(),
             Self::Transfer => TRANSFER.iter().collect(),
@@ -290,10 +296,8 @@ impl Benchmark {
             Self::Abuse | Self::Idle | Self::Memory => {
                 &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-bench-clients"]
             }
-            Self::Instructions | Self::Routes | Self::Latency => {
-                &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest"]
-            }
-            Self::Streams | Self::Traffic => {
+            Self::Routes | Self::Latency => &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest"],
+            Self::Instructions | Self::Streams | Self::Traffic | Self::Visits => {
                 &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest", "hsm-bench-clients"]
             }
             Self::Kms => &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-kms", "hsm-bench-clients"],
@@ -440,6 +444,7 @@ impl Bench {
             Benchmark::Page => page::run(self, &programs, &workspace, &cores),
             Benchmark::Streams => streams::run(self, &scenarios, &programs, root, &cores),
             Benchmark::Traffic => traffic::run(self, &scenarios, &programs, root, &cores),
+            Benchmark::Visits => visits::run(self, &scenarios, &programs, root, &cores),
             Benchmark::Latency => latency::run(self, &scenarios, &programs, &cores),
             Benchmark::Engine => engine(),
             Benchmark::Pkcs11 => pkcs11::run(self, &programs, root, &cores),
@@ -578,7 +583,7 @@ impl Bench {
             });
         }
         for peer in participants.extract_if(.., |peer| !peer.supports(scenario)) {
-            println!("not measured: {}, whose TLS library lacks these algorithms", peer.name());
+            println!("not measured: {}, which lacks these algorithms or QUIC", peer.name());
         }
         for peer in &mut participants {
             client.warm_up(scenario, peer)?;

@@ -39,6 +39,9 @@ pub(super) const ROUTES: [&str; 3] = ["/api", "/assets", "/shop"];
 /// The path prefix of the route that also compresses.
 pub(super) const GZIP_ROUTE: &str = "/blog";
 
+/// The path prefix at which the upstream closes the connection after each response.
+const CLOSING_PATH: &str = "/shop/closing";
+
 /// The response headers that the proxies add.
 pub(super) const ADDED_HEADERS: [(&str, &str); 3] = [
     ("X-Content-Type-Options", "nosniff"),
@@ -65,6 +68,7 @@ pub(super) fn create(directory: &Path) -> Result<String, Error> {
         format!("alias {}/; open_file_cache max=8; tcp_nopush on; {headers}", directory.display());
     Ok(format!(
         "location /shop/ {{ {pages} }}\nlocation {GZIP_ROUTE}/ {{ {pages} }}\n\
+         location {CLOSING_PATH}/ {{ {pages} keepalive_timeout 0; }}\n\
          location = {POST_PATH} {{ default_type application/json; {headers}\n\
          return 200 '{{\"order\":48151623,\"status\":\"accepted\"}}'; }}\n"
     ))

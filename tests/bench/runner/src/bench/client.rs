@@ -12,10 +12,12 @@ use serde_json::Value;
 
 use super::application::{POST_LEN, POST_PATH, POST_TYPE, PRIORITY_HEADER, REQUEST_HEADERS};
 use super::cores::{Cores, cpu_time};
+use super::origin::{EVENT_LEN, EVENTS_PER_SECOND};
 use super::peers::Peer;
 use super::results::{Latency, Measurement};
-use super::scenario::{Driver, HANDSHAKES, HYBRID_GROUP, Requests, Scenario, Site, Unit};
+use super::scenario::{Driver, HANDSHAKES, HYBRID_GROUP, Protocol, Requests, Scenario, Site, Unit};
 use xtask::error::Error;
+use xtask::process::{HelperProgram, report_of};
 
 /// Seconds of load before the measurement, to warm up caches, allocators and engine connections.
 const WARM_UP_SECONDS: u16 = 1;
@@ -140,11 +142,79 @@ impl<'a> Client<'a> {
         peer: &mut Peer,
         seconds: u16,
     ) -> Result<Measurement, Error> {
+        if let Driver::Events { .. } = scenario.driver {
+            let count = events_in(scenario, seconds);
+            let (result, [before, after]) =
+                self.receive_events(scenario, peer, count, || peer.cpu_times())?;
+            return Ok(Measurement::between(&result, &before, &after));
+        }
         let before = peer.cpu_times()?;
         let result = self.run_load(scenario, peer, seconds)?;
         let after = peer.cpu_times()?;
         peer.check()?;
         Ok(Measurement::between(&result, &before, &after))
+    }
+
+    /// Receives `count` events, and calls `sample` before and after them, while all connections
+    /// are open.
+    pub(crate) fn receive_events<T>(
+        &self,
+        scenario: &Scenario,
+        peer: &Peer,
+        count: u32,
+        sample: impl Fn() -> Result<T, Error>,
+    ) -> Result<(LoadResult, [T; 2]), Error> {
+        let mut command = self.browser_command("events", scenario, peer);
+        command.arg(format!("--bytes={}", count * EVENT_LEN));
+        let mut client = self.cores.pinned_to_client_core(|| HelperProgram::start(command))?;
+        client.read_line()?;
+        let before = sample()?;
+        let report = client.report()?;
+        let after = sample()?;
+        let completed = f64::from(count);
+        // A server that collects events would do less work, and deliver them late.
+        if number(&report, "parts")? < completed / 2.0 {
+            return Err(Error::LoadReport(format!("{} has delayed events", peer.name())));
+        }
+        let result = LoadResult { completed, seconds: number(&report, "seconds")?, latency: None };
+        Ok((result, [before, after]))
+    }
+
+    /// Makes visits until `limit`, an option of `hsm-bench-clients visits`.
+    pub(crate) fn visit(
+        &self,
+        scenario: &Scenario,
+        peer: &Peer,
+        limit: &str,
+    ) -> Result<LoadResult, Error> {
+        let mut command = self.browser_command("visits", scenario, peer);
+        command.arg(limit);
+        let report = self.cores.pinned_to_client_core(|| report_of(command))?;
+        let completed = match scenario.unit {
+            Unit::Megabytes => number(&report, "bytes")? / 1e6,
+            _ => number(&report, "visits")?,
+        };
+        Ok(LoadResult { completed, seconds: number(&report, "seconds")?, latency: None })
+    }
+
+    fn browser_command(&self, subcommand: &str, scenario: &Scenario, peer: &Peer) -> Command {
+        let mut command = Command::new(&self.clients);
+        command.args([subcommand, "--path", scenario.path(), "--ca"]).arg(peer.ca());
+        command.arg(format!("--connect={}", peer.address()));
+        let (protocol, at_once) = match scenario.driver {
+            Driver::Visits { protocol, hybrid, at_once, interval_ms, .. } => {
+                command.arg(format!("--interval-ms={interval_ms}"));
+                command.args(hybrid.then_some("--hybrid"));
+                (protocol, at_once)
+            }
+            Driver::Events { protocol, connections } => (protocol, connections),
+            _ => (Protocol::Http1, scenario.connections()),
+        };
+        command.arg(format!("--protocol={protocol:?}").to_lowercase());
+        command.arg(format!("--at-once={at_once}"));
+        let priority = (protocol != Protocol::Http1).then_some(PRIORITY_HEADER);
+        command.args(REQUEST_HEADERS.into_iter().chain(priority).map(|it| format!("-H{it}")));
+        command
     }
 
     /// Starts wrk or h2load. [`requests`] reads their report.
@@ -257,6 +327,10 @@ impl<'a> Client<'a> {
             | Driver::Browser { .. } => {
                 let text = self.output(self.requests_command(scenario, peer, seconds.into())?)?;
                 requests(scenario, peer, &text, seconds.into())
+            }
+            Driver::Visits { .. } => self.visit(scenario, peer, &format!("--seconds={seconds}")),
+            Driver::Events { .. } => {
+                Ok(self.receive_events(scenario, peer, events_in(scenario, seconds), || Ok(()))?.0)
             }
             Driver::Http3 { connections, streams, rounds } => {
                 let mut command = Command::new(&self.clients);
@@ -392,6 +466,10 @@ impl Drop for Load {
             let _ = child.wait();
         }
     }
+}
+
+fn events_in(scenario: &Scenario, seconds: u16) -> u32 {
+    u32::from(scenario.connections()) * u32::from(seconds) * EVENTS_PER_SECOND
 }
 
 /// Reads the report of hsm-loadtest.

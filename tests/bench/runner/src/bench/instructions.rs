@@ -17,11 +17,13 @@ use hsm_hosts::tool::find;
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 
-use super::client::h2load_command;
+use super::client::{Client, h2load_command};
 use super::cores::{Cores, version_of};
 use super::peers::{Peer, Settings, Testbed};
-use super::scenario::{BASIC_BROWSER, HYBRID_GROUP, PLAIN, REQUESTS, Scenario, Site};
-use super::{Bench, select};
+use super::scenario::{
+    self, BASIC_BROWSER, Driver, HYBRID_GROUP, PLAIN, Protocol, REQUESTS, Scenario, Site, VISITS,
+};
+use super::{Bench, select, visits};
 use xtask::error::Error;
 use xtask::process::output_of;
 use xtask::tools;
@@ -56,7 +58,14 @@ enum Load<'a> {
     },
     /// The requests of a scenario of `traffic`, on one connection.
     Traffic(&'a Scenario),
+    /// The visits or events of a scenario of `visits`.
+    Browser(&'a Scenario),
 }
+
+static VISITS_ALONE: [Scenario; 2] = [
+    Scenario { driver: scenario::visits(scenario::PAGE, Protocol::Http2, 1), ..VISITS[0] },
+    Scenario { driver: Driver::Events { protocol: Protocol::Http2, connections: 4 }, ..VISITS[1] },
+];
 
 /// The options of h2load for HTTP/1.1.
 const HTTP1: &[&str] = &["--h1", "-c", "1"];
@@ -97,6 +106,10 @@ impl<'a> Operation<'a> {
         Self { name: scenario.name, load: Load::Traffic(scenario), lengths: [200, 2200] }
     }
 
+    fn browser(scenario: &'a Scenario, lengths: [u32; 2]) -> Self {
+        Self { name: scenario.name, load: Load::Browser(scenario), lengths }
+    }
+
     /// Whether the same proxy can serve both operations.
     fn has_settings_of(&self, other: &Self) -> bool {
         match (&self.load, &other.load) {
@@ -104,7 +117,9 @@ impl<'a> Operation<'a> {
             (Load::Traffic(a), Load::Traffic(b)) => {
                 a.is_browser() == b.is_browser() && a.is_plain() == b.is_plain()
             }
-            (Load::Traffic(_), _) | (_, Load::Traffic(_)) => false,
+            (Load::Traffic(_) | Load::Browser(_), _) | (_, Load::Traffic(_) | Load::Browser(_)) => {
+                false
+            }
             _ => true,
         }
     }
@@ -127,7 +142,12 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     let traffic = traffic.map(|scenario| (scenario.name, Operation::traffic(scenario)));
     let traffic = traffic
         .chain([(NETWORKS, Operation { name: NETWORKS, ..Operation::traffic(&REQUESTS[0]) })]);
-    let mut operations = select(OPERATIONS.into_iter().chain(traffic).collect(), &bench.scenario)?;
+    // With one client at a time, the counts don't depend on how the proxy batches work.
+    let [visit, events] = VISITS_ALONE.each_ref();
+    let browser = [Operation::browser(visit, [50, 250]), Operation::browser(events, [100, 2100])];
+    let browser = browser.map(|operation| (operation.name, operation));
+    let operations = OPERATIONS.into_iter().chain(traffic).chain(browser);
+    let mut operations = select(operations.collect(), &bench.scenario)?;
     let instruction_counts = count_all(&operations, programs, cores)?;
     if let Some(baseline) = &bench.baseline {
         // Earlier releases have no `deny-file`.
@@ -171,7 +191,20 @@ fn count_all(
     // valgrind runs in another directory.
     let programs = &std::path::absolute(programs)?;
     let mut instruction_counts = InstructionCounts::new();
+    let mut record = |name: &str, per_operation: BTreeMap<String, u64>| {
+        let text: Vec<_> =
+            per_operation.iter().map(|(program, count)| format!("{program} {count}")).collect();
+        println!("{name}: {}", text.join(", "));
+        instruction_counts.insert(name.to_owned(), per_operation);
+    };
     for group in operations.chunk_by(Operation::has_settings_of) {
+        if let [operation @ Operation { load: Load::Browser(scenario), .. }] = group {
+            let per_operation = visits::with_settings(scenario, programs, cores, |settings| {
+                Instrumented::start(settings, tools::valgrind()?)?.measure(operation, cores)
+            })?;
+            record(operation.name, per_operation);
+            continue;
+        }
         let testbed = Testbed::new(programs, cores)?;
         let settings = match group[0].load {
             Load::Traffic(scenario) => testbed.settings().for_traffic(scenario),
@@ -181,11 +214,7 @@ fn count_all(
         let settings = Settings { routes: list.as_deref().unwrap_or(settings.routes), ..settings };
         let mut instrumented = Instrumented::start(&settings, tools::valgrind()?)?;
         for operation in group {
-            let per_operation = instrumented.measure(operation, cores)?;
-            let text: Vec<_> =
-                per_operation.iter().map(|(program, count)| format!("{program} {count}")).collect();
-            println!("{}: {}", operation.name, text.join(", "));
-            instruction_counts.insert(operation.name.to_owned(), per_operation);
+            record(operation.name, instrumented.measure(operation, cores)?);
         }
     }
     Ok(instruction_counts)
@@ -248,6 +277,15 @@ impl<'a> Instrumented<'a> {
     }
 
     fn run_load(&self, operation: &Operation<'_>, count: u32, cores: &Cores) -> Result<(), Error> {
+        if let Load::Browser(scenario) = operation.load {
+            let client = Client::new(self.programs, &self.directory, 1, cores)?;
+            return match scenario.driver {
+                Driver::Events { .. } => {
+                    client.receive_events(scenario, &self.peer, count, || Ok(())).map(drop)
+                }
+                _ => client.visit(scenario, &self.peer, &format!("--count={count}")).map(drop),
+            };
+        }
         let count = count.to_string();
         let address = self.peer.address();
         let command = match operation.load {
@@ -269,7 +307,7 @@ impl<'a> Instrumented<'a> {
                 command.args(resume.then_some("--resume"));
                 command
             }
-            Load::Traffic(scenario) => {
+            Load::Traffic(scenario) | Load::Browser(scenario) => {
                 let mut command = h2load_command(scenario, &self.peer, &self.directory)?;
                 command.args(["-n", &count]);
                 command

@@ -3,8 +3,6 @@
 //! Sizes are proportional set sizes, so pages that nginx's workers share count once. What clients
 //! add is anonymous memory. Each measurement starts a new server, because allocators keep memory.
 
-mod origin;
-
 use std::path::Path;
 use std::thread::sleep;
 use std::time::Duration;
@@ -15,11 +13,11 @@ use serde_json::{Value, json};
 use super::bench_clients::BenchClients;
 use super::cores::{Cores, total_mib};
 use super::machine;
+use super::origin::Origin;
 use super::peers::{Peer, Service, Settings, Testbed};
 use super::results::{now, write_json};
 use super::upstream::Upstream;
 use super::{Bench, select};
-use origin::Origin;
 use xtask::error::Error;
 
 /// Goal for the memory that slow clients add, as a multiple of the leaner peer's.

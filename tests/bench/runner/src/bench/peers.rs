@@ -43,6 +43,7 @@ pub(crate) struct Peer {
     address: SocketAddr,
     ca: PathBuf,
     post_quantum: PostQuantum,
+    has_quic: bool,
 }
 
 /// A program of a server with all its processes.
@@ -146,6 +147,7 @@ impl<'a> Testbed<'a> {
             admitted_rate: None,
             json_log: false,
             application: false,
+            sends_events: false,
         }
     }
 }
@@ -163,7 +165,7 @@ pub(crate) struct Settings<'a> {
     pub(crate) ip: Ipv4Addr,
     /// Whether to allow thousands of connections that are idle for up to an hour.
     pub(crate) many_idle_connections: bool,
-    /// Whether this proxy and the given HAProxy serve HTTP/3, too.
+    /// Whether this proxy, the given HAProxy and an nginx with QUIC serve HTTP/3, too.
     pub(crate) http3: bool,
     /// Whether the servers may use all cores instead of one.
     pub(crate) on_all_cores: bool,
@@ -184,6 +186,8 @@ pub(crate) struct Settings<'a> {
     pub(crate) json_log: bool,
     /// Whether the site has the routes and headers of [`super::application`].
     pub(crate) application: bool,
+    /// Whether each part of a response must be forwarded at once.
+    pub(crate) sends_events: bool,
 }
 
 impl Settings<'_> {
@@ -196,11 +200,12 @@ impl Settings<'_> {
         self.admitted_rate.map(|rate| rate.div_ceil(4))
     }
 
-    /// Adapts the settings to a scenario of `traffic`.
+    /// Adapts the settings to a scenario of `traffic` or `visits`.
     pub(crate) fn for_traffic(self, scenario: &Scenario) -> Self {
         let service = if scenario.is_plain() { Service::PlainHttp } else { Service::Https };
         Self {
             service,
+            http3: scenario.is_http3(),
             json_log: true,
             application: scenario.is_browser(),
             many_idle_connections: scenario.idle_connections() > 0,
@@ -328,9 +333,9 @@ impl Peer {
         &self.ca
     }
 
-    /// Whether the server has the algorithms and the certificate of a scenario.
+    /// Whether the server has the protocol, the algorithms and the certificate of a scenario.
     pub(crate) fn supports(&self, scenario: &Scenario) -> bool {
-        self.post_quantum >= scenario.post_quantum()
+        self.post_quantum >= scenario.post_quantum() && (self.has_quic || !scenario.is_http3())
     }
 
     /// The CPU time that each program has used so far, with all its processes.

@@ -27,6 +27,8 @@ pub(crate) enum Unit {
     Handshakes,
     Requests,
     Megabytes,
+    Visits,
+    Events,
 }
 
 /// The client that generates the load.
@@ -47,6 +49,18 @@ pub(crate) enum Driver {
     /// A browser's requests to the application: wrk for HTTP/1.1, and h2load for HTTP/2.
     /// Another client keeps `idle` more connections open.
     Browser { path: &'static str, connections: u16, idle: u16, requests: Requests },
+    /// `hsm-bench-clients visits`: a browser's GET on each new connection. A group of `at_once`
+    /// starts when the previous one has finished, and at most once in `interval_ms`.
+    Visits { path: &'static str, protocol: Protocol, hybrid: bool, at_once: u16, interval_ms: u16 },
+    /// `hsm-bench-clients events`: one stream of server-sent events on each connection.
+    Events { protocol: Protocol, connections: u16 },
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Protocol {
+    Http1,
+    Http2,
+    Http3,
 }
 
 /// The methods and the protocol of a browser's requests.
@@ -112,6 +126,8 @@ impl Unit {
             Self::Handshakes => "handshakes",
             Self::Requests => "requests",
             Self::Megabytes => "MB",
+            Self::Visits => "visits",
+            Self::Events => "events",
         }
     }
 }
@@ -134,7 +150,9 @@ impl Scenario {
             Driver::Wrk { path, .. }
             | Driver::PlainWrk { path, .. }
             | Driver::H2load { path, .. }
+            | Driver::Visits { path, .. }
             | Driver::Browser { path, .. } => path,
+            Driver::Events { .. } => "/api/events",
             _ => "/",
         }
     }
@@ -146,8 +164,9 @@ impl Scenario {
             | Driver::PlainWrk { connections, .. }
             | Driver::H2load { connections, .. }
             | Driver::Http3 { connections, .. }
+            | Driver::Events { connections, .. }
             | Driver::Browser { connections, .. } => connections,
-            Driver::Handshakes { .. } | Driver::Connections => 0,
+            Driver::Handshakes { .. } | Driver::Connections | Driver::Visits { .. } => 0,
         }
     }
 
@@ -169,7 +188,17 @@ impl Scenario {
     }
 
     pub(crate) fn is_browser(&self) -> bool {
-        matches!(self.driver, Driver::Browser { .. })
+        matches!(
+            self.driver,
+            Driver::Browser { .. } | Driver::Visits { .. } | Driver::Events { .. }
+        )
+    }
+
+    pub(crate) fn is_http3(&self) -> bool {
+        matches!(
+            self.driver,
+            Driver::Http3 { .. } | Driver::Visits { protocol: Protocol::Http3, .. }
+        )
     }
 
     pub(crate) fn is_compressed(&self) -> bool {
@@ -192,18 +221,20 @@ impl Scenario {
     pub(crate) fn post_quantum(&self) -> PostQuantum {
         match (self.site, self.driver) {
             (Site::MlDsa44, _) => PostQuantum::Signatures,
-            (_, Driver::Handshakes { group: HYBRID_GROUP, .. }) => PostQuantum::KeyExchange,
+            (
+                _,
+                Driver::Handshakes { group: HYBRID_GROUP, .. }
+                | Driver::Visits { hybrid: true, .. },
+            ) => PostQuantum::KeyExchange,
             _ => PostQuantum::None,
         }
     }
 
     /// Returns whether this server takes part. The in-process proxy and SoftHSM have only one key,
-    /// and SoftHSM is only compared on full handshakes. Debian's nginx and HAProxy have no QUIC.
+    /// and SoftHSM is only compared on full handshakes.
     pub(crate) fn includes(&self, kind: Kind) -> bool {
         match kind {
-            _ if matches!(self.driver, Driver::Http3 { .. }) => {
-                matches!(kind, Kind::Ours | Kind::Baseline | Kind::GivenHaproxy)
-            }
+            Kind::InProcess | Kind::Softhsm if self.is_http3() => false,
             Kind::Ours
             | Kind::Baseline
             | Kind::Nginx
@@ -392,6 +423,82 @@ pub(crate) static HTTP3: [Scenario; 2] = [
         driver: Driver::Http3 { connections: 16, streams: 16, rounds: u64::MAX },
         site: Site::P256,
         goals: &[(Kind::GivenHaproxy, 1.0)],
+    },
+];
+
+pub(crate) const PAGE: &str = "/shop/10k.html";
+
+pub(crate) const fn visits(path: &'static str, protocol: Protocol, at_once: u16) -> Driver {
+    Driver::Visits { path, protocol, hybrid: false, at_once, interval_ms: 0 }
+}
+
+const LEVEL_WITH_PEERS: &[(Kind, f64)] = &[(Kind::GivenHaproxy, 1.0), (Kind::Nginx, 1.0)];
+
+/// The first two also have their instructions counted.
+pub(crate) static VISITS: [Scenario; 7] = [
+    Scenario {
+        name: "visit-http2",
+        title: "A new connection with a GET for 10 kB, HTTP/2, X25519, 200 at once",
+        unit: Unit::Visits,
+        driver: visits(PAGE, Protocol::Http2, 200),
+        site: Site::P256,
+        goals: &[(Kind::GivenHaproxy, 1.15)],
+    },
+    Scenario {
+        name: "events-http2",
+        title: "Server-sent events, 60 bytes every 20 ms on each of 50 connections, HTTP/2",
+        unit: Unit::Events,
+        driver: Driver::Events { protocol: Protocol::Http2, connections: 50 },
+        site: Site::P256,
+        goals: LEVEL_WITH_PEERS,
+    },
+    Scenario {
+        name: "visit",
+        title: "A new connection with a GET for 10 kB, HTTP/1.1, X25519MLKEM768, 500 a second",
+        unit: Unit::Visits,
+        driver: Driver::Visits {
+            path: PAGE,
+            protocol: Protocol::Http1,
+            hybrid: true,
+            at_once: 1,
+            interval_ms: 2,
+        },
+        site: Site::P256,
+        goals: LEVEL_WITH_PEERS,
+    },
+    Scenario {
+        name: "events",
+        title: "Server-sent events, 60 bytes every 20 ms on each of 100 connections, HTTP/1.1",
+        unit: Unit::Events,
+        driver: Driver::Events { protocol: Protocol::Http1, connections: 100 },
+        site: Site::P256,
+        goals: LEVEL_WITH_PEERS,
+    },
+    Scenario {
+        name: "visit-http3",
+        title: "A new connection with a GET for 10 kB, HTTP/3, X25519, one at a time",
+        unit: Unit::Visits,
+        driver: visits(PAGE, Protocol::Http3, 1),
+        site: Site::P256,
+        goals: &[(Kind::GivenHaproxy, 0.85)],
+    },
+    Scenario {
+        name: "download-http3",
+        title: "A download of 100 MB, HTTP/3",
+        unit: Unit::Megabytes,
+        driver: visits("/large", Protocol::Http3, 1),
+        site: Site::P256,
+        goals: &[(Kind::Nginx, 0.85)],
+    },
+    Scenario {
+        goals: LEVEL_WITH_PEERS,
+        ..Scenario::browser(
+            "closing-upstream",
+            "GET, 2 kB, HTTP/1.1, from an upstream that closes each connection",
+            "/shop/closing/2k.html",
+            32,
+            Requests::Get,
+        )
     },
 ];
 

@@ -63,9 +63,7 @@ pub(super) fn run(
         println!("{}", comparison.table());
         results.comparisons.push(comparison);
     }
-    for kinds in [PEERS, &[Kind::Baseline]] {
-        println!("{}", summary(scenarios, &results.comparisons, kinds));
-    }
+    print_summary(scenarios, &results.comparisons);
     for path in results.write("traffic", &bench.report_directory(root))? {
         println!("written: {}", path.display());
     }
@@ -172,6 +170,12 @@ fn compressed_len(scenario: &Scenario, peer: &Peer, scratch: &Path) -> Result<us
         return Err(Error::LoadReport(format!("{} did not compress its response", peer.name())));
     }
     Ok(body.len())
+}
+
+pub(super) fn print_summary(scenarios: &[&Scenario], comparisons: &[Comparison]) {
+    for kinds in [PEERS, &[Kind::Baseline]] {
+        println!("{}", summary(scenarios, comparisons, kinds));
+    }
 }
 
 /// Lists the ratios to the fastest server of these kinds, and their geometric mean.

@@ -34,5 +34,14 @@ pub(super) fn start(program: &Path, settings: &Settings<'_>) -> Result<Peer, Err
     let version = version_of(program, "version");
     let ca = settings.certificates.ca.clone();
     let post_quantum = PostQuantum::None;
-    Peer { kind: Kind::Caddy, version, programs, address, ca, post_quantum }.wait_until_ready()
+    Peer {
+        kind: Kind::Caddy,
+        version,
+        programs,
+        address,
+        ca,
+        post_quantum,
+        has_quic: settings.http3,
+    }
+    .wait_until_ready()
 }

@@ -53,7 +53,14 @@ pub(super) fn start(program: &Path, kind: Kind, settings: &Settings<'_>) -> Resu
     let version = version_with_library(program, "-vv");
     let haproxy = Program::start("haproxy", command, settings, &directory.join("log"))?;
     let ca = settings.certificates.ca.clone();
-    Peer { kind, version, programs: vec![haproxy], address, ca, post_quantum }.wait_until_ready()
+    let has_quic = has_quic(kind, settings);
+    Peer { kind, version, programs: vec![haproxy], address, ca, post_quantum, has_quic }
+        .wait_until_ready()
+}
+
+/// Debian's HAProxy has no QUIC.
+fn has_quic(kind: Kind, settings: &Settings<'_>) -> bool {
+    settings.http3 && kind == Kind::GivenHaproxy
 }
 
 /// Starts a log receiver, and returns the `ring` section for it. HAProxy can only buffer a log that
@@ -90,7 +97,7 @@ fn configuration(
 ) -> String {
     let p256 = settings.certificates.p256.bundle.display();
     let quic = format!("  bind quic4@{address} ssl crt {p256} alpn h3\n");
-    let quic = if settings.http3 && kind == Kind::GivenHaproxy { &quic[..] } else { "" };
+    let quic = if has_quic(kind, settings) { &quic[..] } else { "" };
     let (tuning, mode, alpn) = match settings.service {
         Service::Stream { buffer_len } => (format!("tune.bufsize {buffer_len}"), TCP_MODE, ""),
         _ if settings.application => (APPLICATION_TUNING.to_owned(), HTTP_MODE, "alpn h2,http/1.1"),
@@ -103,6 +110,7 @@ fn configuration(
         .collect();
     let (threads, site) = match settings.service {
         Service::Website { workers, .. } => (workers, GZIP),
+        _ if settings.sends_events => (1, "option http-no-delay\n"),
         _ => (1, ""),
     };
     let upstream = settings.upstream.address();

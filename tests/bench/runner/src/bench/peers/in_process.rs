@@ -29,6 +29,14 @@ pub(super) fn start(settings: &Settings<'_>) -> Result<Peer, Error> {
     let proxy = Program::start("hsm-bench-inprocess", command, settings, &directory.join("log"))?;
     let ca = settings.certificates.ca.clone();
     let post_quantum = PostQuantum::KeyExchange;
-    Peer { kind: Kind::InProcess, version, programs: vec![proxy], address, ca, post_quantum }
-        .wait_until_ready()
+    Peer {
+        kind: Kind::InProcess,
+        version,
+        programs: vec![proxy],
+        address,
+        ca,
+        post_quantum,
+        has_quic: false,
+    }
+    .wait_until_ready()
 }

@@ -75,6 +75,8 @@ pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Resu
         Keys::Token(_, token) => token.variables().map(|name| format!("env {name}; ")).collect(),
     };
     let connections = if settings.many_idle_connections { 19_000 } else { 4096 };
+    let has_quic = settings.http3 && is_built_with(program, "--with-http_v3_module");
+    let settings = &Settings { http3: has_quic, ..settings.clone() };
     let command = || {
         let mut command = Command::new(program);
         command.arg("-p").arg(&directory).arg("-c").arg(&config).args(["-e", "stderr"]);
@@ -109,19 +111,23 @@ pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Resu
         Keys::Files => None,
     };
     let programs = [nginx].into_iter().chain(engines).collect();
-    Peer { kind, version, programs, address, ca, post_quantum }.wait_until_ready()
+    Peer { kind, version, programs, address, ca, post_quantum, has_quic }.wait_until_ready()
 }
 
 /// Returns the directive that loads the stream module, unless that is built into `program`.
 fn load_stream_module(program: &Path) -> String {
-    // If nginx can't run, its start reports that.
-    let output = Command::new(program).arg("-V").output().map(|it| it.stderr).unwrap_or_default();
     // Debian builds with `--with-stream=dynamic`.
-    if String::from_utf8_lossy(&output).split_whitespace().any(|word| word == "--with-stream") {
+    if is_built_with(program, "--with-stream") {
         String::new()
     } else {
         format!("load_module {NGINX_STREAM_MODULE};")
     }
+}
+
+fn is_built_with(program: &Path, option: &str) -> bool {
+    // If nginx can't run, its start reports that.
+    let output = Command::new(program).arg("-V").output().map(|it| it.stderr).unwrap_or_default();
+    String::from_utf8_lossy(&output).split_whitespace().any(|word| word == option)
 }
 
 fn http_block(
@@ -151,8 +157,12 @@ fn http_block(
     let backlog = settings.limited_backlog().map(|length| format!(" backlog={length}"));
     let certificates = settings.certificates.usable_with(support);
     for certificate in certificates.filter(|certificate| keys.has(certificate.site)) {
+        let quic = match certificate.site {
+            Site::P256 if settings.http3 => format!("listen {address} quic; quic_gso on;\n"),
+            _ => String::new(),
+        };
         text.push_str(&format!(
-            "server {{\n  listen {address} {protocols}{options};\n  server_name {host};\n{tls}\
+            "server {{\n  listen {address} {protocols}{options};\n{quic}server_name {host};\n{tls}\
              location / {{\n{location}  }}\n}}\n",
             options = match certificate.site {
                 // The others also spread connections over their workers.

@@ -105,7 +105,16 @@ pub(super) fn start_proxy(
     let proxy = Program::start("hsm-proxy", command, settings, &directory.join("proxy.log"))?;
     let ca = settings.certificates.ca.clone();
     programs.insert(0, proxy);
-    Peer { kind: Kind::Ours, version, programs, address, ca, post_quantum }.wait_until_ready()
+    Peer {
+        kind: Kind::Ours,
+        version,
+        programs,
+        address,
+        ca,
+        post_quantum,
+        has_quic: settings.http3,
+    }
+    .wait_until_ready()
 }
 
 /// Returns the end of the application's `[[site]]` table, and its routes.

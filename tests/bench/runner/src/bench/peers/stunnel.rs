@@ -30,6 +30,14 @@ pub(super) fn start(settings: &Settings<'_>) -> Result<Peer, Error> {
     let stunnel = Program::start("stunnel", command, settings, &directory.join("log"))?;
     let ca = settings.certificates.ca.clone();
     let post_quantum = PostQuantum::None;
-    Peer { kind: Kind::Stunnel, version, programs: vec![stunnel], address, ca, post_quantum }
-        .wait_until_ready()
+    Peer {
+        kind: Kind::Stunnel,
+        version,
+        programs: vec![stunnel],
+        address,
+        ca,
+        post_quantum,
+        has_quic: false,
+    }
+    .wait_until_ready()
 }

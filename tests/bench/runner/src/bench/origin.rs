@@ -1,4 +1,4 @@
-//! An upstream that sends as fast as it can, and reads uploads slowly.
+//! An upstream that sends files as fast as it can, sends events, and reads uploads slowly.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -13,6 +13,15 @@ use rustix::net::sockopt::set_socket_send_buffer_size;
 const UPGRADE: &[u8] = b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\n\
     Upgrade: websocket\r\nSec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n\
     \x82\x7f\0\0\0\x01\0\0\0\0";
+
+/// The response to `/events` consists of this chunk, repeated at an interval.
+const EVENT_CHUNK: &[u8] =
+    b"3c\r\ndata: {\"symbol\":\"ACME\",\"price\":1234.56,\"volume\":123456789}\n\n\r\n";
+pub(super) const EVENT_LEN: u32 = 0x3c;
+pub(super) const EVENTS_PER_SECOND: u32 = 50;
+
+const EVENTS_HEAD: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\
+    X-Accel-Buffering: no\r\nTransfer-Encoding: chunked\r\n\r\n";
 
 /// Serves until it is dropped.
 pub(super) struct Origin {
@@ -79,6 +88,13 @@ fn respond(mut stream: &TcpStream, target: &str, transfers: &Weak<AtomicUsize>) 
                 thread::sleep(Duration::from_millis(500));
             }
             return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        "events" => {
+            stream.write_all(EVENTS_HEAD)?;
+            loop {
+                stream.write_all(EVENT_CHUNK)?;
+                thread::sleep(Duration::from_secs(1) / EVENTS_PER_SECOND);
+            }
         }
         "sink" => return io::copy(&mut stream, &mut io::sink()).map(drop),
         "small" => 5,
