@@ -15,8 +15,13 @@ mod simulation;
 /// How many connections are accepted in one turn of the event loop. Their handshakes make the next
 /// turns longer, so a worker accepts as fast as it serves. If only the engines are behind, the
 /// turns stay short, and the worker accepts everything.
-const MIN_BATCH: u32 = 8;
+const BATCH: u32 = 8;
 const MAX_BATCH: u32 = 64;
+
+/// The batch after a long turn is small, as nginx's always is. A response may need many turns, so
+/// whole batches would pile up in the worker, which does not serve them in order.
+const LONG_TURN: Duration = Duration::from_millis(10);
+const SMALL_BATCH: u32 = 2;
 
 /// A turn admits one more connection for so many requests, so that open connections can't starve
 /// new ones. Their cost must not count: expensive requests would admit more than the worker serves.
@@ -81,7 +86,7 @@ pub(super) enum Resize {
 
 impl Batches {
     pub(super) fn new() -> Self {
-        Self { size: MIN_BATCH, accepted: 0 }
+        Self { size: BATCH, accepted: 0 }
     }
 
     /// Counts a connection. Returns whether it completes the batch.
@@ -98,11 +103,16 @@ impl Batches {
     /// Lets all other tasks run, and starts a new batch.
     pub(super) async fn next_turn(&mut self) {
         let before = per_worker::requests();
+        let start = Instant::now();
         yield_now().await;
-        let requests = per_worker::requests().wrapping_sub(before);
-        self.size = (MIN_BATCH + requests / REQUESTS_PER_CONNECTION).min(MAX_BATCH);
+        self.size = batch_after(start.elapsed(), per_worker::requests().wrapping_sub(before));
         self.accepted = 0;
     }
+}
+
+fn batch_after(turn: Duration, requests: u32) -> u32 {
+    let base = if turn < LONG_TURN { BATCH } else { SMALL_BATCH };
+    (base + requests / REQUESTS_PER_CONNECTION).min(MAX_BATCH)
 }
 
 impl Backlog {
@@ -184,7 +194,7 @@ mod tests {
     use super::*;
 
     /// Returns the size of the batch after a turn with requests that each need this CPU time.
-    async fn batch_after(requests: u32, cost: Duration) -> u32 {
+    async fn batch_after_serving(requests: u32, cost: Duration) -> u32 {
         let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
         let serve = async move {
             let end = cpu_time() + requests * cost;
@@ -202,8 +212,9 @@ mod tests {
 
     #[tokio::test]
     async fn batches_grow_with_the_number_of_requests_and_not_with_their_cost() {
-        assert_eq!(batch_after(MIN_BATCH, Duration::from_millis(5)).await, MIN_BATCH);
-        assert_eq!(batch_after(10_000, Duration::ZERO).await, MAX_BATCH);
+        assert_eq!(batch_after(LONG_TURN / 2, BATCH), BATCH);
+        assert_eq!(batch_after_serving(BATCH, Duration::from_millis(5)).await, SMALL_BATCH);
+        assert_eq!(batch_after_serving(10_000, Duration::ZERO).await, MAX_BATCH);
     }
 
     /// A worker that is behind.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{BACKLOG, Backlog, MIN_BATCH, Totals};
+use super::{BACKLOG, BATCH, Backlog, Totals};
 
 /// The worker may use 10 ms of every 100 ms.
 const QUOTA: f64 = 10.0;
@@ -115,7 +115,7 @@ impl Simulation {
             while quota > floor {
                 let Some(cost) = simulation.accept(now) else { break };
                 quota -= cost;
-                if simulation.totals.accepted.is_multiple_of(MIN_BATCH.into()) {
+                if simulation.totals.accepted.is_multiple_of(BATCH.into()) {
                     let queued = || simulation.queue.len() as u32;
                     let now = start + Duration::from_millis(now);
                     simulation.backlog.update(simulation.totals, queued, now);
