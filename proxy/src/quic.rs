@@ -18,7 +18,7 @@ mod transport;
 mod unread;
 
 pub(crate) use delivery::Delivery;
-pub(crate) use listener::{Attempt, Listener, Settings, transport_settings};
+pub(crate) use listener::{Attempt, Batch, Listener, Settings, transport_settings};
 pub(crate) use port::{Port, SOCKET_BUFFER_SIZE};
 pub(crate) use presence::Presence;
 pub(crate) use streams::{Connection, RecvStream, SendStream, StreamError};

@@ -84,6 +84,16 @@ pub(crate) struct Settings {
     pub(crate) reset_key: Arc<dyn HmacKey>,
 }
 
+/// The outcome of a read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Batch {
+    /// There was no datagram, or the read failed.
+    Empty,
+    Full,
+    /// The socket is not [readable](Listener::readable) until the runtime has polled again.
+    Last,
+}
+
 /// A worker's reader for one socket of a [`Port`].
 pub(crate) struct Listener {
     readiness: UdpSocket,
@@ -123,12 +133,12 @@ impl Listener {
 
     /// Reads a batch of datagrams and delivers them. Calls `settings` for each datagram that
     /// belongs to no connection. If it is a connection attempt, calls `begin` with the second value
-    /// that `settings` returned. Returns false if there was nothing to read.
+    /// that `settings` returned.
     pub(crate) fn read<T>(
         &mut self,
         mut settings: impl FnMut() -> (Settings, T),
         mut begin: impl FnMut(Attempt, T),
-    ) -> bool {
+    ) -> Batch {
         let mut buffer = std::mem::take(&mut self.buffer);
         let mut messages = [RecvMeta::default(); BATCH_SIZE];
         let count = self.receive(&mut buffer, &mut messages);
@@ -144,7 +154,11 @@ impl Listener {
             }
         }
         self.buffer = buffer;
-        count > 0
+        match count {
+            0 => Batch::Empty,
+            BATCH_SIZE => Batch::Full,
+            _ => Batch::Last,
+        }
     }
 
     fn receive(&self, buffer: &mut [u8], messages: &mut [RecvMeta; BATCH_SIZE]) -> usize {

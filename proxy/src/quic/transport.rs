@@ -1,7 +1,7 @@
 //! Drives the packets and timers of one connection.
 
 use std::any::Any;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -67,11 +67,11 @@ pub(crate) struct Transport {
     /// The time from then to the end of the connection.
     pub(super) stay: Duration,
     pub(super) close_reason: Option<ConnectionError>,
-    pub(super) waiting: HashMap<WakeEvent, Waker>,
+    pub(super) waiting: BTreeMap<WakeEvent, Waker>,
 }
 
 /// An event that a task is waiting for.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum WakeEvent {
     Stream(Dir),
     Read(StreamId),
@@ -102,7 +102,7 @@ impl Transport {
             last_data: Instant::now(),
             stay: Duration::ZERO,
             close_reason: None,
-            waiting: HashMap::new(),
+            waiting: BTreeMap::new(),
         })
     }
 
@@ -334,7 +334,7 @@ impl Transport {
     fn terminate(&mut self, reason: ConnectionError) {
         self.stay = self.last_data.elapsed();
         self.close_reason.get_or_insert(reason);
-        self.waiting.drain().for_each(|(_, task)| task.wake());
+        std::mem::take(&mut self.waiting).into_values().for_each(Waker::wake);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Estimates the bytes that quinn holds for a connection's streams, which it does not report.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
@@ -16,7 +16,7 @@ pub(super) const MAX_DATAGRAM_SIZE: usize = 1472;
 /// The unread data of a connection.
 #[derive(Default)]
 pub(super) struct Unread {
-    pub(super) streams: HashMap<StreamId, UnreadStream>,
+    pub(super) streams: BTreeMap<StreamId, UnreadStream>,
     /// Counts the streams that no upload's charge covers, such as those without a whole head.
     charge: Option<Charge>,
 }

@@ -22,7 +22,7 @@ use crate::peers::clients::ConnectionGuard;
 use crate::peers::connection::{ClientConnection, Protocol};
 use crate::peers::handshake_timer::HandshakeTimer;
 use crate::peers::proxy_protocol::Endpoints;
-use crate::quic::{self, Attempt, Listener, Settings};
+use crate::quic::{self, Attempt, Batch, Listener, Settings};
 use crate::shutdown::Shutdown;
 use crate::signing::BudgetLimits;
 use crate::throttle::Throttle;
@@ -128,21 +128,25 @@ impl Worker {
             })
         };
         loop {
-            tokio::select! {
+            let batch = tokio::select! {
                 biased;
                 () = stopping.requested() => break,
                 _ = listener.readable() => read(&mut listener, true),
             };
-            // Let the connections process their datagrams before reading more.
-            yield_now().await;
+            if batch != Batch::Last {
+                // Let the connections process their datagrams before reading more.
+                yield_now().await;
+            }
         }
-        for _ in (0..MAX_FINAL_READS).take_while(|_| read(&mut listener, true)) {}
+        for _ in (0..MAX_FINAL_READS).take_while(|_| read(&mut listener, true) != Batch::Empty) {}
         drop(drain_guard);
         while listener.has_connections() {
             tokio::select! {
-                _ = listener.readable() => drop(read(&mut listener, false)),
-                () = sleep(DRAIN_POLL_INTERVAL) => {}
+                           _ = listener.readable() => {
+            read(&mut listener, false);
             }
+                           () = sleep(DRAIN_POLL_INTERVAL) => {}
+                       }
             yield_now().await;
         }
     }
