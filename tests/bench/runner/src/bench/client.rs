@@ -173,7 +173,7 @@ impl<'a> Client<'a> {
         let after = sample()?;
         let completed = f64::from(count);
         // A server that collects events would do less work, and deliver them late.
-        if number(&report, "parts")? < completed / 2.0 {
+        if number(&report, "parts")? < completed * 0.75 {
             return Err(Error::LoadReport(format!("{} has delayed events", peer.name())));
         }
         let result = LoadResult { completed, seconds: number(&report, "seconds")?, latency: None };
