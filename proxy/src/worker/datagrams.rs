@@ -142,11 +142,11 @@ impl Worker {
         drop(drain_guard);
         while listener.has_connections() {
             tokio::select! {
-                           _ = listener.readable() => {
-            read(&mut listener, false);
+                _ = listener.readable() => {
+                    read(&mut listener, false);
+                }
+                () = sleep(DRAIN_POLL_INTERVAL) => {}
             }
-                           () = sleep(DRAIN_POLL_INTERVAL) => {}
-                       }
             yield_now().await;
         }
     }
