@@ -19,6 +19,14 @@ use crate::peers::connection::Protocol;
 /// lose. New clients wait at most this long for an idle connection.
 const MIN_IDLE_TIME: Duration = Duration::from_millis(500);
 
+/// How close the number of connections is to its limit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Limit {
+    Near,
+    /// New clients wait.
+    Reached,
+}
+
 /// The HTTP connections of one worker.
 #[derive(Default)]
 pub(crate) struct OpenConnections(RefCell<HashMap<*const Activity, Entry>>);
@@ -49,7 +57,7 @@ impl OpenConnections {
     }
 
     /// Evicts idle connections until `wanted` are closing. Returns the number of new evictions.
-    pub(crate) fn evict(&self, wanted: usize) -> usize {
+    pub(crate) fn evict(&self, wanted: usize, limit: Limit) -> usize {
         let entries = self.0.borrow();
         let now = Instant::now();
         let mut closing = 0;
@@ -58,7 +66,12 @@ impl OpenConnections {
             if entry.activity.is_evicted() {
                 closing += 1;
             } else if let Some(since) = evictable_since(&entry.activity, entry.protocol, now) {
-                idle.push((since, entry));
+                match entry.activity.reading_deadline().filter(|deadline| *deadline > now) {
+                    None => idle.push((since, entry)),
+                    // Its client may lose a response, so it is the last choice.
+                    Some(deadline) if limit == Limit::Reached => idle.push((deadline, entry)),
+                    Some(_) => {}
+                }
             }
         }
         let count = wanted.saturating_sub(closing);
@@ -94,7 +107,7 @@ pub(super) fn evictable_since(
     }
     // This is cheap, whereas `waiting` may ask the kernel what was delivered.
     let last_response = activity.idle_since()?;
-    if now - last_response < MIN_IDLE_TIME || activity.reading_deadline() > Some(now) {
+    if now - last_response < MIN_IDLE_TIME {
         return None;
     }
     let since = match activity.waiting() {
@@ -112,6 +125,28 @@ pub(super) fn evictable_since(
 mod tests {
     use super::*;
     use crate::forward::activity::{InFlight, PendingUpload};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_may_still_read_is_evicted_last_and_only_at_the_limit() {
+        for (limit, wanted, expected) in [
+            (Limit::Near, 2, [false, true]),
+            (Limit::Reached, 1, [false, true]),
+            (Limit::Reached, 2, [true, true]),
+        ] {
+            let connections = Rc::new(OpenConnections::default());
+            let activities = [(); 2].map(|()| Arc::new(Activity::new()));
+            activities[0].extend_reading(Instant::now() + Duration::from_secs(60));
+            let mut registrations = Vec::new();
+            for activity in &activities {
+                drop(InFlight::begin(activity, false));
+                let waker = Waker::noop().clone();
+                registrations.push(connections.register(activity, Protocol::Http3, waker));
+                tokio::time::advance(MIN_IDLE_TIME).await;
+            }
+            connections.evict(wanted, limit);
+            assert_eq!(activities.map(|activity| activity.is_evicted()), expected);
+        }
+    }
 
     #[test]
     fn a_request_that_is_not_in_flight_prevents_an_eviction() {

@@ -10,6 +10,7 @@ use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use super::Worker;
+use crate::forward::eviction::Limit;
 use crate::metrics::Shortage;
 use crate::peers::handshake_timer::Pressure;
 
@@ -62,7 +63,8 @@ impl Worker {
                 Scarce::Connections => reserve(limit).saturating_sub(available),
                 Scarce::Descriptors => reserve(limit.saturating_sub(available)),
             };
-            let evicted = self.connections.evict(self.share(wanted));
+            let distance = if available == 0 { Limit::Reached } else { Limit::Near };
+            let evicted = self.connections.evict(self.share(wanted), distance);
             self.shared.metrics.connections.evicted(evicted);
             sleep(EVICTION_INTERVAL).await;
         }
