@@ -251,10 +251,6 @@ impl fmt::Display for Problem {
 /// Returns the remedy for a replacement that was refused for this kind of problem.
 fn stale_remedy(label: &str) -> &'static str {
     match Kind::ALL.into_iter().find(|kind| kind.label() == label) {
-        Some(Kind::BrokenChain) => {
-            "install the certificate with its own intermediates, or add its root to this machine's \
-             trust store or to ca.pem beside the file"
-        }
         Some(kind) => kind.remedy(),
         None if label == "unproven" => Kind::EngineDown.remedy(),
         None => Kind::Stale.remedy(),

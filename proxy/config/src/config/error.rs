@@ -140,8 +140,9 @@ fn unknown_key_hint(message: &str) -> Option<String> {
     let advice = foreign_directives::advice(unknown, &known)
         .or_else(|| (unknown == "include").then(|| "it belongs above the first table".to_owned()))
         .or_else(|| {
-            // [hsm] has a `tls-ca` too, but a site's key is about its servers, not the engines.
-            let is_for_upstream = known.contains(&"hsts") && accepts("[[upstream]]", unknown);
+            // [hsm] has a `tls-ca` too, but these tables describe servers, not the engines.
+            let has_servers = known.contains(&"hsts") || known.contains(&"cert");
+            let is_for_upstream = has_servers && accepts("[[upstream]]", unknown);
             is_for_upstream.then(|| "it belongs in an [[upstream]], which `to` names".to_owned())
         })
         .or_else(|| table_with(unknown).map(|table| format!("it belongs in {table}")))
@@ -256,6 +257,7 @@ mod tests {
         for (line, expected) in [
             ("tls-ca = '/ca.pem'", "it belongs in an [[upstream]]"),
             ("[[route]]\ntls-ca = '/ca.pem'", "it belongs in an [[upstream]]"),
+            ("[[stream]]\ntls-ca = '/ca.pem'", "it belongs in an [[upstream]]"),
             ("[site-defaults]\nclient-cert = '/c.pem'", "it belongs in an [[upstream]]"),
             ("password-file = '/p'", "it belongs in [hsm]"),
             ("hsts = true", "write it as \"max-age=31536000\""),

@@ -3,7 +3,7 @@
 use toml::de::{DeTable, DeValue};
 
 use super::source::Source;
-use super::{Config, Destination, ProxySettings, RouteRule, SiteSettings, plain};
+use super::{Config, Destination, PathMatch, ProxySettings, RouteRule, SiteSettings, plain};
 
 /// Whether the proxy listens on its default address because `text` names none.
 pub(super) fn has_default_listener(config: &Config, text: &str) -> bool {
@@ -29,8 +29,12 @@ pub(super) fn strip_prefix_warning(route: &RouteRule, settings: &SiteSettings) -
         return None;
     }
     let key = if route.rewrite()? == "/" { "strip-prefix" } else { "rewrite" };
+    let is_exact = route.path_match == PathMatch::Exact;
     let advice = match &settings.to {
         Destination::Respond(_) => "the response is fixed: remove that line".to_owned(),
+        Destination::Redirect(redirect) if !redirect.keeps_path() && is_exact => {
+            format!("the redirect is fixed: remove {key}")
+        }
         Destination::Redirect(redirect) if !redirect.keeps_path() => {
             let to_keep_path = match route.site().and_then(|host| redirect.keeping_path(host)) {
                 // The listeners don't reveal the public port, which a firewall may translate.
@@ -46,7 +50,8 @@ pub(super) fn strip_prefix_warning(route: &RouteRule, settings: &SiteSettings) -
             )
         }
         _ if key == "strip-prefix" && !route.has_path() => {
-            "it removes only `path`: add the prefix, like path = \"/api\"".to_owned()
+            // Adding a `path` would exempt the other paths from the route's restrictions.
+            "it removes only `path`, which this route does not have: remove that line".to_owned()
         }
         _ => return None,
     };
@@ -151,7 +156,12 @@ mod tests {
             ("*.a.example", "path = '/a', strip-prefix = true, to = 'redirect:/b'", "`pattern`"),
             ("a.example", "path = '/a', rewrite = '/c', to = 'redirect:/b'", "remove rewrite"),
             ("a.example", "path = '/a', to = 'redirect:/b'", ""),
-            ("a.example", "pattern = '^/a/', strip-prefix = true", "removes only `path`"),
+            ("a.example", "pattern = '^/a/', strip-prefix = true", "not have: remove that line"),
+            (
+                "a.example",
+                "path = '/a', match = 'exact', strip-prefix = true, to = 'redirect:/b.html'",
+                "the redirect is fixed: remove strip-prefix",
+            ),
             ("a.example", "path = '/a', suffix = ['.php'], strip-prefix = true", ""),
         ] {
             assert_warning(&route_warnings(host, keys), expected);

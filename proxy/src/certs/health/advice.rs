@@ -59,7 +59,9 @@ pub(crate) fn advice(chain: &Chain, file: &Path, now: OffsetDateTime) -> Vec<Str
                     store";
         match missing_intermediates(leaf) {
             Some(_) if defects.gap.is_some() || is_issued_by_own_root(leaf, file) => {}
-            Some(cause) => all.push(format!("{cause}: append the issuer's certificate")),
+            Some(cause) => {
+                all.push(format!("{cause}: append the issuer's certificate, unless it is a root"));
+            }
             None => all.push(text.to_owned()),
         }
     } else if others.iter().any(|(_, it)| is_issued_by(it, it)) {
