@@ -106,6 +106,12 @@ groups:
         expr: hsm_proxy_config_behind + hsm_proxy_stale_certificates > 0
         labels: {severity: warning}
         annotations: {summary: A changed file is not in use. Run hsm-proxy check.}
+      # A route's missing directory is no critical finding, because it may be created later.
+      - alert: UnusableFile
+        expr: hsm_proxy_findings{kind="unusable-file"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: A file or directory can't be used. Run hsm-proxy check.}
       - alert: UpgradeFailed
         expr: hsm_proxy_findings{kind="upgrade-failed"} > 0
         labels: {severity: warning}

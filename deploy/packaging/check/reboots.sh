@@ -40,8 +40,9 @@ all_serve() {
 
 # These are the gauges of the shipped alerts about files.
 alerts() {
+    local gauges='failing_sites|config_behind|stale_certificates|engine_warning'
     curl --silent http://127.0.0.1:9443/metrics |
-        grep -E '^hsm_proxy_(failing_sites|config_behind|stale_certificates|engine_warning)\b.* [1-9]'
+        grep -E "^hsm_proxy_($gauges|findings.kind=.unusable-file)\b.* [1-9]"
 } >/dev/null
 
 checks_pass() {

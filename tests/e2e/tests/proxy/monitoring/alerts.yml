@@ -126,6 +126,7 @@ tests:
       - {series: 'hsm_proxy_critical_findings{kind="unusable-file"}', values: 1x180}
       - {series: 'hsm_proxy_findings{kind="renewal-failing"}', values: 1x180}
       - {series: 'hsm_proxy_findings{kind="no-intermediates"}', values: 1x180}
+      - {series: 'hsm_proxy_findings{kind="unusable-file"}', values: 1x180}
       - {series: 'hsm_proxy_findings{kind="upgrade-failed"}', values: 1x180}
       - {series: 'hsm_proxy_findings{kind="overload"}', values: 1x180}
       - {series: 'hsm_proxy_findings{kind="connection-limit"}', values: 1x180}
@@ -154,4 +155,4 @@ tests:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 3h
         # The number of rules.
-        exp_samples: [{value: 58}]
+        exp_samples: [{value: 59}]
