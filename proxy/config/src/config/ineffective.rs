@@ -156,7 +156,11 @@ mod tests {
             ("*.a.example", "path = '/a', strip-prefix = true, to = 'redirect:/b'", "`pattern`"),
             ("a.example", "path = '/a', rewrite = '/c', to = 'redirect:/b'", "remove rewrite"),
             ("a.example", "path = '/a', to = 'redirect:/b'", ""),
-            ("a.example", "pattern = '^/a/', strip-prefix = true", "not have: remove that line"),
+            (
+                "a.example",
+                "pattern = '^/a/', strip-prefix = true",
+                "removes only `path`, which this route does not have: remove that line",
+            ),
             (
                 "a.example",
                 "path = '/a', match = 'exact', strip-prefix = true, to = 'redirect:/b.html'",
