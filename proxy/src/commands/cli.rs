@@ -161,7 +161,13 @@ impl Check {
     fn run(&self) -> ExitCode {
         let mut outcome = match self.collect() {
             Ok(outcome) => outcome,
-            Err(error) => return fail(&*error, EX_USAGE),
+            Err(error) => {
+                let code = fail(&*error, EX_USAGE);
+                if self.service.lacks_permission(&*error) {
+                    self.print_sudo_tip();
+                }
+                return code;
+            }
         };
         if self.allow_failed_orders {
             outcome.allow_failed_orders();
@@ -172,10 +178,14 @@ impl Check {
         if outcome.is_good() {
             return ExitCode::SUCCESS;
         }
+        self.print_sudo_tip();
+        ExitCode::FAILURE
+    }
+
+    fn print_sudo_tip(&self) {
         if let Some(tip) = self.service.sudo_tip() {
             let _ = writeln!(std::io::stderr(), "tip: {tip}");
         }
-        ExitCode::FAILURE
     }
 
     fn collect(&self) -> Result<check::Outcome, Box<dyn std::error::Error>> {

@@ -1,7 +1,11 @@
 //! The options of the commands that act as the proxy's service.
 
+use std::error::Error;
+use std::io;
 use std::path::Path;
 
+use rustix::fs::Access;
+use rustix::io::Errno;
 use zeroize::Zeroizing;
 
 use super::DEFAULT_CONFIG;
@@ -37,13 +41,32 @@ impl Service {
 
     /// Returns a tip if the command has run for the production proxy, but not as its user. It then
     /// fails on files and sockets that only the proxy may open.
-    pub(super) fn sudo_tip(&self) -> Option<&'static str> {
-        let is_default = self.user.is_none() && self.selection.config.is_none();
-        let is_production = matches!(self.selection.offline_target(), Ok(Target::File(_)));
-        (is_default && is_production && is_other_user(SERVICE_USER)).then_some(
-            "this user may not open the proxy's files and the engines' sockets, which can cause \
-             these failures: run this with sudo",
-        )
+    pub(super) fn sudo_tip(&self) -> Option<String> {
+        let Ok(Target::File(file)) = self.selection.offline_target() else { return None };
+        let file = std::path::absolute(file).ok()?;
+        let is_production = file.parent() == Path::new(DEFAULT_CONFIG).parent();
+        let is_privileged = self.user.is_some() || rustix::process::geteuid().is_root();
+        if !is_production || is_privileged || !is_other_user(SERVICE_USER) {
+            return None;
+        }
+        let mut tip = "this user may not open the proxy's files and the engines' sockets, which \
+                       can cause these failures: run this with sudo"
+            .to_owned();
+        // With --config, root stays root, and would read files that the proxy can't.
+        if self.selection.config.is_some() {
+            tip += &format!(" and --as {SERVICE_USER}");
+        }
+        Some(tip)
+    }
+
+    /// Whether this user may not read the configuration, or the file that caused `error`.
+    pub(super) fn lacks_permission(&self, error: &(dyn Error + 'static)) -> bool {
+        let cause = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
+        if let Some(cause) = cause {
+            return cause.kind() == io::ErrorKind::PermissionDenied;
+        }
+        let file = self.selection.file_target().file();
+        rustix::fs::access(file, Access::READ_OK) == Err(Errno::ACCESS)
     }
 
     /// Reads the file of `--config` before `--as` changes the user. Configuration management keeps

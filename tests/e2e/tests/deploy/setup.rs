@@ -93,6 +93,28 @@ fn redirect(machine: &Machine) -> String {
     machine.run(&format!("{get} http://www.example.org/a")).success()
 }
 
+fn assert_check_needs_sudo(machine: &Machine) {
+    const DRAFT: &str = "/etc/hsm-proxy/new.toml";
+    const TIP: &str = "run this with sudo and --as hsm-proxy";
+    let check = |options: &str| {
+        machine.run(&format!("cd /etc/hsm-proxy; runuser -u nobody -- hsm-proxy check {options}"))
+    };
+    assert_fails(&check(""), 1, "run this with sudo\n");
+    assert_fails(&check("--config hsm-proxy.toml"), 1, TIP);
+
+    let with_password = "[hsm]\npassword-file = '/root/hsm-ca.password'";
+    write(machine, DRAFT, &read(machine, PROXY).replacen("[hsm]", with_password, 1));
+    machine.run(&format!("chmod 644 {DRAFT}")).success();
+    assert_fails(&check("--config new.toml"), 64, TIP);
+
+    write(machine, DRAFT, "not TOML");
+    let invalid = check("--config new.toml");
+    assert!(invalid.code == Some(64) && !invalid.stderr.contains("sudo"), "{invalid:?}");
+    machine.run(&format!("chmod 600 {DRAFT}")).success();
+    assert_fails(&check("--config new.toml"), 64, TIP);
+    machine.run(&format!("rm {DRAFT}")).success();
+}
+
 /// Makes `/etc/FILE.pem` and `/etc/FILE.key`.
 pub(crate) fn self_signed(machine: &Machine, file: &str, host: &str) {
     let generate = format!(
@@ -117,7 +139,7 @@ fn the_documented_setup_works_and_reruns_keep_the_operators_edits() {
     );
     assert!(transcript.contains("now sees every visitor as localhost"), "{transcript}");
     assert_eq!(redirect(&machine), "https://www.example.org/a");
-    assert_fails(&machine.run("cd /; runuser -u nobody hsm-proxy check"), 1, "run this with sudo");
+    assert_check_needs_sudo(&machine);
     let check = machine.run("env -u RUST_LOG hsm-proxy check");
     assert!(!check.stderr.contains("INFO"), "{check:?}");
     assert!(check.success().contains("key proven"));
