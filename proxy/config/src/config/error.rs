@@ -238,6 +238,7 @@ mod tests {
     #[test]
     fn guessed_keys_of_a_site_get_a_suggestion() {
         for (line, expected) in [
+            ("name = 'a'", "did you mean `host`?"),
             ("timeout = '5s'", "did you mean `upstream-response`?"),
             ("reverse_proxy = 'http://b'", "did you mean `to`?"),
             ("[[site.route]]", "a table [[route]]"),
@@ -264,6 +265,7 @@ mod tests {
             ("hsts = { max-age = 1 }", "hsts = \"max-age=31536000\""),
             ("to = 'fastcgi://127.0.0.1:9000'", "\"PHP through a web server\""),
             ("to = 'fcgi:///run/php/php-fpm.sock'", "\"PHP through a web server\""),
+            ("to = 'fastcgi:/run/php/php-fpm.sock'", "\"PHP through a web server\""),
             ("to = 'uwsgi://unix:/run/app.sock'", "only HTTP"),
             (r#"body = "\.php$""#, r"use single quotes, as in '\.php$'"),
             (r#"body = "^/\d+""#, "use single quotes"),

@@ -8,7 +8,7 @@ const PRIVATE_KEY_HINT: &str = "private keys are in the engines, not in files he
 /// Directives of nginx, HAProxy, Traefik, Apache and Caddy (normalized by [`normalize`]), with the
 /// equivalent key here.
 const EQUIVALENTS: &[(&[&str], &str)] = &[
-    (&["servername", "serveralias", "hosts", "domain", "domains", "names"], "host"),
+    (&["servername", "serveralias", "hosts", "domain", "domains", "name", "names"], "host"),
     (
         &["sslcertificate", "certificate", "certfile", "crt", "tlscert", "sslcertificatefile"],
         "cert",

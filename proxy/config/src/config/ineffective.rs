@@ -28,7 +28,8 @@ pub(super) fn strip_prefix_warning(route: &RouteRule, settings: &SiteSettings) -
     if settings.is_controlled {
         return None;
     }
-    let key = if route.rewrite()? == "/" { "strip-prefix" } else { "rewrite" };
+    let only_strips = route.rewrite()? == "/";
+    let key = if route.strip_prefix { "strip-prefix" } else { "rewrite" };
     let is_exact = route.path_match == PathMatch::Exact;
     let advice = match &settings.to {
         Destination::Respond(_) => "the response is fixed: remove that line".to_owned(),
@@ -49,7 +50,7 @@ pub(super) fn strip_prefix_warning(route: &RouteRule, settings: &SiteSettings) -
                  {to_keep_path}; otherwise remove {key}"
             )
         }
-        _ if key == "strip-prefix" && !route.has_path() => {
+        _ if only_strips && !route.has_path() => {
             // Adding a `path` would exempt the other paths from the route's restrictions.
             "it removes only `path`, which this route does not have: remove that line".to_owned()
         }
@@ -155,6 +156,7 @@ mod tests {
         for (host, keys, expected) in [
             ("*.a.example", "path = '/a', strip-prefix = true, to = 'redirect:/b'", "`pattern`"),
             ("a.example", "path = '/a', rewrite = '/c', to = 'redirect:/b'", "remove rewrite"),
+            ("a.example", "path = '/a', rewrite = '/', to = 'redirect:/b'", "remove rewrite"),
             ("a.example", "path = '/a', to = 'redirect:/b'", ""),
             (
                 "a.example",

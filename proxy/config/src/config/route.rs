@@ -138,7 +138,7 @@ pub struct RouteRule {
     pub to: Option<Destination>,
     /// Whether to remove `path` from the upstream request.
     #[serde(default)]
-    strip_prefix: bool,
+    pub(super) strip_prefix: bool,
     /// Whether to undo `strip-prefix` or `rewrite` in the upstream's redirects within the site.
     #[serde(default)]
     #[doc(hidden)]

@@ -90,7 +90,7 @@ const SUN_PATH_LEN: usize = 108;
 const SYNTAX_HINT: &str = "write it as http://127.0.0.1:3000 or unix:/run/app.sock";
 
 /// The schemes of application servers that don't speak HTTP.
-const OTHER_PROTOCOLS: [&str; 5] = ["ajp://", "fastcgi://", "fcgi://", "scgi://", "uwsgi://"];
+const OTHER_PROTOCOLS: [&str; 5] = ["ajp:/", "fastcgi:/", "fcgi:/", "scgi:/", "uwsgi:/"];
 
 const OTHER_PROTOCOL_HINT: &str = "the proxy forwards only HTTP, so put a web server in between, \
                                    as in \"PHP through a web server\" in docs/examples.md";
