@@ -163,7 +163,8 @@ impl Check {
             Ok(outcome) => outcome,
             Err(error) => {
                 let code = fail(&*error, EX_USAGE);
-                if self.service.lacks_permission(&*error) {
+                // --syntax-only would read a draft as the user of --as, so the tip would not help.
+                if !self.syntax_only && self.service.lacks_permission(&*error) {
                     self.print_sudo_tip();
                 }
                 return code;

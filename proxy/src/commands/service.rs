@@ -40,7 +40,8 @@ impl Service {
     }
 
     /// Returns a tip if the command has run for the production proxy, but not as its user. It then
-    /// fails on files and sockets that only the proxy may open.
+    /// fails on files and sockets that only the proxy may open. A file outside the default
+    /// directory may be for another proxy, and gets no tip.
     pub(super) fn sudo_tip(&self) -> Option<String> {
         let Ok(Target::File(file)) = self.selection.offline_target() else { return None };
         let file = std::path::absolute(file).ok()?;
@@ -49,8 +50,8 @@ impl Service {
         if !is_production || is_privileged || !is_other_user(SERVICE_USER) {
             return None;
         }
-        let mut tip = "this user may not open the proxy's files and the engines' sockets, which \
-                       can cause these failures: run this with sudo"
+        let mut tip = "this user lacks the proxy's access to its files and to the engines, which \
+                       can fail the check: run this with sudo"
             .to_owned();
         // With --config, root stays root, and would read files that the proxy can't.
         if self.selection.config.is_some() {

@@ -112,6 +112,10 @@ fn assert_check_needs_sudo(machine: &Machine) {
     assert!(invalid.code == Some(64) && !invalid.stderr.contains("sudo"), "{invalid:?}");
     machine.run(&format!("chmod 600 {DRAFT}")).success();
     assert_fails(&check("--config new.toml"), 64, TIP);
+    assert!(!check("--config new.toml --syntax-only").stderr.contains("--as"));
+    write(machine, DRAFT, &read(machine, PROXY));
+    machine.run(&format!("chmod 600 {DRAFT}")).success();
+    machine.run(&format!("hsm-proxy check --config {DRAFT} --as hsm-proxy")).success();
     machine.run(&format!("rm {DRAFT}")).success();
 }
 
