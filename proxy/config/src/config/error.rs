@@ -266,6 +266,8 @@ mod tests {
             ("to = 'fastcgi://127.0.0.1:9000'", "\"PHP through a web server\""),
             ("to = 'fcgi:///run/php/php-fpm.sock'", "\"PHP through a web server\""),
             ("to = 'fastcgi:/run/php/php-fpm.sock'", "\"PHP through a web server\""),
+            ("to = 'FastCGI:unix:/run/php.sock'", "\"PHP through a web server\""),
+            ("to = 'uwsgi:8000'", "write it as http://"),
             ("to = 'uwsgi://unix:/run/app.sock'", "only HTTP"),
             (r#"body = "\.php$""#, r"use single quotes, as in '\.php$'"),
             (r#"body = "^/\d+""#, "use single quotes"),

@@ -90,7 +90,7 @@ const SUN_PATH_LEN: usize = 108;
 const SYNTAX_HINT: &str = "write it as http://127.0.0.1:3000 or unix:/run/app.sock";
 
 /// The schemes of application servers that don't speak HTTP.
-const OTHER_PROTOCOLS: [&str; 5] = ["ajp:/", "fastcgi:/", "fcgi:/", "scgi:/", "uwsgi:/"];
+const OTHER_PROTOCOLS: [&str; 5] = ["ajp", "fastcgi", "fcgi", "scgi", "uwsgi"];
 
 const OTHER_PROTOCOL_HINT: &str = "the proxy forwards only HTTP, so put a web server in between, \
                                    as in \"PHP through a web server\" in docs/examples.md";
@@ -180,7 +180,11 @@ impl FromStr for UpstreamUrl {
                 address: Self::unix(path).map_err(invalid)?,
             });
         }
-        if OTHER_PROTOCOLS.iter().any(|scheme| text.starts_with(scheme)) {
+        // `uwsgi:8000` is a host and a port.
+        if let Some((scheme, rest)) = text.split_once(':')
+            && OTHER_PROTOCOLS.iter().any(|other| other.eq_ignore_ascii_case(scheme))
+            && rest.parse::<u16>().is_err()
+        {
             return Err(invalid(OTHER_PROTOCOL_HINT));
         }
         if text.contains("://unix:/") {
