@@ -85,10 +85,34 @@ impl Network {
 
 fn boot(programs: &str) -> Machine {
     let machine = Machine::boot();
-    machine.run(&format!("cd target/release; install -t /usr/local/bin {programs}")).success();
+    match std::env::var("HSM_TEST_PACKAGES") {
+        Ok(directory) => install_packages(&machine, &directory, programs),
+        Err(_) => {
+            machine
+                .run(&format!("cd target/release; install -t /usr/local/bin {programs}"))
+                .success();
+        }
+    }
     let hosts = "for n in 1 2 3 4; do echo 192.0.2.$n keys$n.example.org; done >>/etc/hosts";
     machine.run(hosts).success();
     machine
+}
+
+/// Installs the packages of `programs` from the output of `cargo xtask dist`. Overlays keep their
+/// files off the host, and the machine's empty dpkg database lacks their dependencies.
+fn install_packages(machine: &Machine, directory: &str, programs: &str) {
+    let server = if programs.contains("hsm-proxy") { "hsm-proxy" } else { "hsm-engine" };
+    let script = format!(
+        "set -e; folder=$(cat /etc/machine-folder); mkdir /var/lib/dpkg
+         for path in bin share lib/systemd/system lib/sysusers.d lib/tmpfiles.d; do
+             layer=$folder/layers/$path; mkdir -p $layer/upper $layer/work
+             mount -t overlay -o lowerdir=/usr/$path,upperdir=$layer/upper,workdir=$layer/work \
+                 overlay /usr/$path
+         done
+         dpkg --force-depends -i {directory}/hsm-tools_*.deb {directory}/{server}_*.deb
+         cp /usr/lib/systemd/system/hsm-* $folder/units; systemctl daemon-reload"
+    );
+    machine.run(&script).success();
 }
 
 pub(super) fn join_web_machine(keys: &Machine, name: &str, web: &Machine) {
