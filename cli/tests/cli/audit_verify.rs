@@ -52,11 +52,19 @@ enum Forgery {
 
 impl Logs {
     fn new() -> Self {
+        Self::with_anchors_up_to(u64::MAX)
+    }
+
+    /// Returns the logs with the last anchors that sign no later record than this one.
+    fn with_anchors_up_to(sequence: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let pair = Ed25519KeyPair::from_seed_unchecked(&[1; 32]).unwrap();
         let key = AuditKey(pair.public_key().as_ref().try_into().unwrap());
         let pem = hsm_certs::to_pem("PUBLIC KEY", &key.to_spki());
-        let anchors = [0, 1, 2].map(|replica| write_log(dir.path(), replica, &pair, key));
+        let anchors = [0, 1, 2].map(|replica| {
+            let anchors = write_log(dir.path(), replica, &pair, key);
+            anchors.into_iter().rfind(|it| it["sequence"].as_u64().unwrap() <= sequence).unwrap()
+        });
         let anchors = json!({ "cluster": "01".repeat(16), "public_key": pem, "anchors": anchors });
         fs::write(dir.path().join("key.pem"), pem).unwrap();
         fs::write(dir.path().join("anchors"), anchors.to_string()).unwrap();
@@ -219,8 +227,8 @@ impl Logs {
 
 type Place = (String, Range<usize>);
 
-/// Writes a log, and returns its anchor.
-fn write_log(dir: &Path, replica: u16, pair: &Ed25519KeyPair, key: AuditKey) -> Value {
+/// Writes a log, and returns its anchors.
+fn write_log(dir: &Path, replica: u16, pair: &Ed25519KeyPair, key: AuditKey) -> Vec<Value> {
     let sign = |message: &[u8]| Some(pair.sign(message).as_ref().to_vec());
     let signer = (ClusterId([1; 16]), replica);
     let open = || {
@@ -230,12 +238,13 @@ fn write_log(dir: &Path, replica: u16, pair: &Ed25519KeyPair, key: AuditKey) -> 
     let mut log = open();
     let web = Some(User { id: Some(UserId([1; 16])), name: "web" });
     let command = keycore_audit::Command::Management;
+    let mut anchors = Vec::new();
     for time in (1..=12).map(|seconds| seconds * 1_000_000) {
         for (operation, user) in [("DeleteKey", web), (ADMIN_RESET, None)] {
             let entry = Entry::by_engine(time, operation, Subject::None, "genuine");
             log.append(&Entry { command, user, ..entry }).unwrap();
         }
-        log.checkpoint(signer, time, sign).unwrap();
+        anchors.push((time, log.checkpoint(signer, time, sign).unwrap()));
     }
     drop(log);
     // The writer would need 16 MiB for each segment.
@@ -256,15 +265,18 @@ fn write_log(dir: &Path, replica: u16, pair: &Ed25519KeyPair, key: AuditKey) -> 
         writer.update(&retention, now, 8, key, sign).unwrap();
         writer.prune(&mut log, &retention, now, 8).unwrap();
     }
-    let anchor = log.checkpoint(signer, now, sign).unwrap();
-    json!({
-        "replica": replica,
-        "boot": anchor.boot,
-        "time_micros": now,
-        "sequence": anchor.sequence,
-        "head": HEXLOWER.encode(&anchor.head),
-        "signature": HEXLOWER.encode(&anchor.signature),
-    })
+    anchors.push((now, log.checkpoint(signer, now, sign).unwrap()));
+    let anchors = anchors.into_iter().map(|(time, anchor)| {
+        json!({
+            "replica": replica,
+            "boot": anchor.boot,
+            "time_micros": time,
+            "sequence": anchor.sequence,
+            "head": HEXLOWER.encode(&anchor.head),
+            "signature": HEXLOWER.encode(&anchor.signature),
+        })
+    });
+    anchors.collect()
 }
 
 fn segment(replica: usize, first: usize) -> String {
@@ -397,6 +409,14 @@ fn a_successful_verification_names_a_log_that_no_anchor_confirms() {
     let (code, text) = logs.run(VERIFY);
     assert_eq!(code, 0, "{text}");
     assert!(text.contains("no anchor confirms the end of replica 2."), "{text}");
+}
+
+#[test]
+fn an_anchor_confirms_a_log_that_begins_right_after_its_record() {
+    let (code, text) = Logs::with_anchors_up_to(8).run(VERIFY);
+    assert!(code == 0 && text.contains("each log agrees with its anchor"), "{text}");
+    let (code, text) = Logs::with_anchors_up_to(5).run(VERIFY);
+    assert!(code == 0 && text.contains("no anchor confirms the end of replica 1, 2."), "{text}");
 }
 
 #[test]

@@ -37,7 +37,7 @@ pub struct Verification {
     pub unlisted_failures: u64,
     /// The records that the failures, listed or not, have cut off from a valid checkpoint.
     pub unauthenticated: Vec<UnauthenticatedRange>,
-    /// Whether the log contains the record that its anchor signs.
+    /// Whether the log contains the record that its anchor signs, or begins right after it.
     pub is_anchored: bool,
 }
 
@@ -188,6 +188,9 @@ impl<'a> Verifier<'a> {
             if self.first_read.is_none() && self.resumed.is_none() {
                 self.log.report.first = record.sequence;
                 self.ranges = Ranges::new(record.sequence);
+                // The reader has compared such an anchor with the head in the segment's header.
+                self.log.is_anchored =
+                    anchor.is_some_and(|it| it.sequence > 0 && it.sequence == record.sequence - 1);
             }
             self.first_read.get_or_insert(record.sequence);
             self.ranges.add(&record);
