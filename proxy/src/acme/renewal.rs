@@ -112,6 +112,14 @@ impl Window {
         }
     }
 
+    /// Whether the window suggests that the CA has revoked `chain`. ARI has no status for that:
+    /// the CA moves the window into the past. A regular window ends too while orders fail, but it
+    /// surrounds the usual renewal time.
+    pub(super) fn suggests_revocation(&self, chain: &Chain, now: OffsetDateTime) -> bool {
+        let usual = default_renewal_time(chain, 0.0).unix_timestamp();
+        self.end < now.unix_timestamp() && !(self.start..=self.end).contains(&usual)
+    }
+
     /// Returns the time at `fraction` of the window, but no later than `latest`: a CA must not be
     /// able to make a certificate expire.
     #[allow(

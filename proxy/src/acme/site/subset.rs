@@ -9,7 +9,7 @@ use std::sync::Arc;
 use hsm_certs::{AlternativeName, ServerNames, name_covers};
 use time::OffsetDateTime;
 
-use super::{AcmeClient, AcmeSite};
+use super::{AcmeClient, AcmeSite, Schedule};
 use crate::acme::error::AcmeError;
 use crate::acme::failed_names::FailedNames;
 use crate::acme::state::{Omission, Progress};
@@ -56,6 +56,10 @@ impl AcmeClient {
     /// Whether the site's certificate expires soon, or is unusable already.
     async fn is_ending(&self, site: &AcmeSite, chain: &Chain) -> bool {
         if OffsetDateTime::now_utc() >= renewal::subset_time(chain) || site.is_revoked().await {
+            return true;
+        }
+        let window = Schedule::new().suggested_window(self, site, chain).await;
+        if window.is_some_and(|it| it.suggests_revocation(chain, OffsetDateTime::now_utc())) {
             return true;
         }
         let keys = Arc::clone(&self.keys);

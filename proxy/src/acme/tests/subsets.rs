@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use rcgen::{CertificateParams, PublicKeyData, SubjectPublicKeyInfo};
 use serde_json::json;
 use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 use super::dns::hook;
 use super::fixture::{DAY, Fixture};
@@ -37,6 +38,8 @@ struct Ca {
     /// Whether a failed validation invalidates the order's other authorizations.
     gives_up: bool,
     fails_downloads: bool,
+    /// The start and the end of the renewal window, in hours from now.
+    window: Option<[i64; 2]>,
     /// The names of all orders, including refused ones.
     orders: Vec<String>,
     failed_validations: String,
@@ -58,6 +61,24 @@ async fn names_are_dropped_only_in_the_last_week_or_third() {
         site.store("abc", lifetime, left);
         site.attempt().await;
         assert_eq!(site.names(), expected, "{left:?} of {lifetime:?}");
+    }
+}
+
+#[tokio::test]
+async fn names_are_dropped_at_once_if_the_ca_has_revoked_the_certificate() {
+    for (days_left, window, expected) in [
+        (80, [-2, -1], "ac"),
+        (20, [-2, -1], "ac"),
+        // The regular window, which has ended, and an early one that has not.
+        (20, [-11 * 24, -9 * 24], "abc"),
+        (80, [-1, 24], "abc"),
+    ] {
+        let mut site = Site::new("b").await;
+        site.ca().window = Some(window);
+        site.fixture = site.fixture.restarted().await;
+        site.store("abc", DAY * 90, DAY * days_left);
+        site.attempt().await;
+        assert_eq!(site.names(), expected, "{days_left} days left, {window:?}");
     }
 }
 
@@ -231,6 +252,18 @@ impl Ca {
         let base = &request.base;
         let last = request.path.chars().last()?;
         let response = match &*request.path {
+            "/directory" if self.window.is_some() => {
+                let mut directory = GoodCa::directory(base);
+                directory["renewalInfo"] = format!("{base}/renewal").into();
+                CaResponse::json(&directory)
+            }
+            path if path.starts_with("/renewal/") => {
+                let [start, end] = self.window?.map(|hours| {
+                    let time = OffsetDateTime::now_utc() + time::Duration::hours(hours);
+                    time.format(&Rfc3339).unwrap()
+                });
+                CaResponse::json(&json!({ "suggestedWindow": { "start": start, "end": end } }))
+            }
             "/order" => self.new_order(request),
             "/order/1" => self.order(base),
             "/finalize" => {
