@@ -16,6 +16,14 @@ pub enum StoreError {
         /// The error.
         source: io::Error,
     },
+    /// A copy of the store can't be saved beside it, or deleted.
+    #[error("can't write or delete {}.saved-*: {source}", path.display())]
+    SavedCopy {
+        /// The store's file.
+        path: PathBuf,
+        /// The error.
+        source: io::Error,
+    },
     /// Other users could read or replace the records.
     #[error("{} {problem}; {remedy}", path.display())]
     Exposed {

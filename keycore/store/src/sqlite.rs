@@ -6,6 +6,7 @@ mod error;
 mod open;
 mod permissions;
 mod read;
+mod saved;
 mod schema;
 mod shared;
 #[cfg(test)]

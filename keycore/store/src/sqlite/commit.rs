@@ -7,7 +7,7 @@ use rusqlite::{
 };
 
 use crate::sqlite::error::Error;
-use crate::sqlite::{FEED_LENGTH, read, schema};
+use crate::sqlite::{FEED_LENGTH, read, saved, schema};
 use keycore_link::{Change, GroupTag, IndexTag, Kind, RecordId, Revision};
 
 /// Advice for an attempt to change a shared store locally.
@@ -73,6 +73,7 @@ pub(super) fn erase(db: &mut Connection) -> Result<Revision, Error> {
     clear(&transaction)?;
     set_revision(&transaction, new)?;
     transaction.commit()?;
+    saved::remove_all(db)?;
     Ok(new)
 }
 

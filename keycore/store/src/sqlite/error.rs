@@ -25,6 +25,8 @@ pub(super) enum Error {
     Forged,
     /// The system's random number generator failed.
     Random,
+    /// A saved copy of the store can't be written or deleted.
+    SavedCopy(io::Error),
     Sqlite(rusqlite::Error),
 }
 
@@ -59,6 +61,7 @@ pub(super) fn into_store_error(path: &Path, error: Error) -> StoreError {
             let source = io::Error::other("the random number generator failed");
             StoreError::Open { path, source }
         }
+        Error::SavedCopy(source) => StoreError::SavedCopy { path, source },
         Error::Sqlite(error) => store_error(&path, error),
     }
 }

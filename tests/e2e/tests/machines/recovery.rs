@@ -65,6 +65,43 @@ fn republishing_a_lost_store_without_a_dead_machine_requires_accept() {
 
 #[test]
 #[ignore = "needs etcd"]
+fn a_machine_whose_divergence_is_undetectable_saves_its_keys() {
+    let mut etcd = Etcd::start(&[]);
+    let [mut first, mut second] = Node::cluster(&etcd);
+    first.stop_link();
+    let own = second.generate();
+    second.stop();
+    // The second publication drops the commits at which the histories differ.
+    etcd.restore(None);
+    first.start_link();
+    first.await_status("has lost this cluster; machine 1");
+    first.retry_store("accept");
+    first.retry_store("publish");
+    let newest = [(); 20].map(|()| first.generate())[19];
+    etcd.restore(None);
+    first.await_status("has lost this cluster");
+    first.retry_store("accept");
+    first.retry_store("publish");
+    second.start();
+    wait::eventually("the machine copies all records", || second.signs(newest));
+    assert!(!second.signs(own));
+    wait::eventually("it warns", || second.log("engine").contains("store.db.saved-"));
+
+    second.stop();
+    for file in std::fs::read_dir(second.path("state")).unwrap().flatten() {
+        let name = file.file_name().into_string().unwrap();
+        if name.starts_with("store.db.saved-") {
+            std::fs::rename(file.path(), second.path("state/store.db")).unwrap();
+        } else if name.starts_with("store.db-") {
+            std::fs::remove_file(file.path()).unwrap();
+        }
+    }
+    second.start_engines();
+    wait::eventually("the saved copy has the key", || second.signs(own));
+}
+
+#[test]
+#[ignore = "needs etcd"]
 fn a_store_with_missing_records_is_rejected_and_republished() {
     let etcd = Etcd::start(&[]);
     let [first] = Node::cluster(&etcd);

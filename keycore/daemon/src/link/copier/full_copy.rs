@@ -71,6 +71,12 @@ impl Copier {
         purpose: Purpose,
         progress: impl Fn(usize),
     ) -> Result<usize, CopyError> {
+        // A copy that lags this far can't be told from one that has diverged, and has keys that no
+        // other machine has.
+        let saved = match purpose {
+            Purpose::CatchUp(revision) => Some(self.copy.save(revision)?),
+            Purpose::Requested => None,
+        };
         let submitted =
             self.link.send_request(BUFFERED_PAGES, |request| FromEngine::SendAll { request });
         let replies = submitted.map_err(|Unreachable| self.unreachable_error())?;
@@ -93,6 +99,13 @@ impl Copier {
                     return Err(refused("the shared store sent older records than this machine's"));
                 }
                 self.copy.end_replacement(&last)?;
+                if let Some(saved) = saved.filter(|saved| saved.exists()) {
+                    tracing::warn!(
+                        file = %saved.display(),
+                        "this machine's previous records were saved; delete the file unless a key \
+                         is missing"
+                    );
+                }
                 return Ok(count);
             }
             page = self.next_page(&replies)?;

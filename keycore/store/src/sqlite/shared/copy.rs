@@ -11,7 +11,7 @@ use crate::sharing::Sharing;
 use crate::sqlite::error::{Error, into_store_error};
 use crate::sqlite::shared::replacement::Replacement;
 use crate::sqlite::shared::tables::{self, Stage};
-use crate::sqlite::{SqliteStore, archive, commit, read, schema};
+use crate::sqlite::{SqliteStore, archive, commit, read, saved, schema};
 
 /// A handle for publishing the local store and for updating it from the shared store. It has its
 /// own database connection, and every replica of the machine may have one.
@@ -212,5 +212,6 @@ fn leave(db: &mut Connection, last: bool) -> Result<(), Error> {
         commit::set_revision(&transaction, read::revision(&transaction)?.next())?;
     }
     tables::remove(&transaction)?;
-    Ok(transaction.commit()?)
+    transaction.commit()?;
+    if last { Ok(()) } else { saved::remove_all(db) }
 }

@@ -11,7 +11,7 @@ use crate::sqlite::error::{Error, commit_error};
 use crate::sqlite::shared::checking::{Verification, check_retained, checksum_at};
 use crate::sqlite::shared::copy::{ApplyOutcome, MissingCommits, SharedCopy};
 use crate::sqlite::shared::tables::{self, CopyMeta, Proof, Stage};
-use crate::sqlite::{archive, commit, read};
+use crate::sqlite::{archive, commit, read, saved};
 
 /// Maximum total size of the commits that are resent in one batch.
 const MAX_RESEND_BYTES: usize = 8 << 20;
@@ -138,6 +138,9 @@ fn apply(db: &mut Connection, sharing: &Sharing, commit: &Commit) -> Result<Appl
     let erased = if erases { revision } else { copy.erased };
     CopyMeta { id, erased, ..copy }.write(&transaction)?;
     transaction.commit()?;
+    if erases {
+        saved::remove_all(db)?;
+    }
     // After an erasure, this discards the key, because the next cluster has a different one.
     sharing.key_since(erased);
     Ok(ApplyOutcome::Applied)

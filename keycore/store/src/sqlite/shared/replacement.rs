@@ -1,5 +1,7 @@
 //! Replacing the local copy with all records of the shared store.
 
+use std::path::PathBuf;
+
 use keycore_link::{ArchivedRecord, Commit, CommitId, Content, Revision};
 use rusqlite::{Connection, TransactionBehavior};
 
@@ -9,7 +11,7 @@ use crate::sharing::CommitKey;
 use crate::sqlite::error::Error;
 use crate::sqlite::shared::copy::SharedCopy;
 use crate::sqlite::shared::tables::{self, CopyMeta, Proof, Stage};
-use crate::sqlite::{archive, commit, read};
+use crate::sqlite::{archive, commit, read, saved};
 
 /// Page cache size during a replacement, in KiB. Tags arrive in random order, so a smaller cache
 /// would write the same pages repeatedly.
@@ -27,6 +29,17 @@ pub(super) struct Replacement {
 }
 
 impl SharedCopy {
+    /// Saves the store, which ends at `revision`, in a file beside it. Returns the file's path. An
+    /// erasure deletes the file.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::SavedCopy`] if the file can't be written.
+    pub fn save(&mut self, revision: Revision) -> Result<PathBuf, StoreError> {
+        saved::save(&self.store.db, &self.store.path, revision)
+            .map_err(|error| self.fail(Error::SavedCopy(error)))
+    }
+
     /// Begins to replace all records with those of the shared store. Readers see the old records
     /// until [`SharedCopy::end_replacement`]. Writers block, and fail after a few seconds.
     ///
@@ -155,5 +168,6 @@ fn end(db: &Connection, replacement: &Replacement, last: &Commit) -> Result<(), 
     tables::retain_commit(db, last.head, &encoded, &proof)?;
     let full_copies = copy.full_copies + 1;
     CopyMeta { stage: Stage::Shared, machine, mark, id, erased, full_copies }.write(db)?;
-    Ok(db.execute_batch("COMMIT")?)
+    db.execute_batch("COMMIT")?;
+    if last.content == Content::Erasure { saved::remove_all(db) } else { Ok(()) }
 }

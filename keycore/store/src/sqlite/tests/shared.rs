@@ -322,6 +322,26 @@ fn different_history_of_the_same_length_is_detected() {
 }
 
 #[test]
+fn a_saved_copy_keeps_the_records_until_an_erasure() {
+    let cluster = Cluster::new();
+    cluster.create_records(1..=3);
+    let mut copy = cluster.copy(0);
+    let records = copy.records(None, 99).unwrap();
+    let saved = copy.save(Revision(3)).unwrap();
+    cluster.store(0).commit(Revision(3), &[delete(1, 1)]).unwrap();
+
+    let recovered = StoreFile::new();
+    fs::copy(&saved, recovered.path()).unwrap();
+    let mut old = SharedCopy::open(&recovered.path(), Arc::clone(&cluster.sharing[0])).unwrap();
+    assert_eq!(old.records(None, 99).unwrap(), records);
+    old.leave(true).unwrap();
+    assert!(matches!(old.replication_state().unwrap(), ReplicationState::Own { .. }));
+
+    cluster.store(0).erase().unwrap();
+    assert!(!saved.exists());
+}
+
+#[test]
 fn commits_missing_from_the_shared_store_are_found() {
     let cluster = Cluster::new();
     cluster.create_records(1..=4);
