@@ -102,7 +102,7 @@ pub(crate) enum KeyCommand {
         key: KeyArgument,
         #[command(flatten)]
         change: Change,
-        /// Don't ask for confirmation before turning off decrypt, unwrap or derive
+        /// Don't ask for confirmation before turning off decrypt, unwrap, derive or a MAC's verify
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
@@ -142,8 +142,7 @@ pub(crate) enum KeyCommand {
     Rotate {
         /// Label, id or hash of the public key
         key: KeyArgument,
-        /// Delete the old key permanently after this time: 90s, 15m, 12h, 30d [default: a key that
-        /// decrypts, unwraps, derives or verifies MACs is kept; others are deleted after 30d]
+        /// Delete the old key permanently after this time: 90s, 15m, 12h, 30d [default: keep it]
         #[arg(long, value_name = "TIME")]
         grace: Option<GracePeriod>,
         /// Keep the old key, and all earlier versions, until the whole key is deleted
@@ -229,16 +228,16 @@ impl KeyCommand {
                     out.write("the public key", &pem, data)
                 })
             }
-            Self::SetAttribute { key, change, yes, guard } => {
-                if let Some(usage) = change.loses_data() {
+            Self::SetAttribute { key, change, yes, guard } => connection.as_user(|engine| {
+                if let Some(usage) = change.loses_data(engine, key)? {
                     let question = format!(
                         "Turn off {usage} permanently? Data and keys that need this key to \
-                         {usage} them are lost. Type yes: "
+                             {usage} them are lost. Type yes: "
                     );
                     connection.confirm(*yes, &question)?;
                 }
-                connection.as_user(|engine| set_attribute(engine, key, change, guard))
-            }
+                set_attribute(engine, key, change, guard)
+            }),
             Self::SetNames { key, names } => {
                 connection.as_user(|engine| set_names(engine, key, names))
             }
@@ -264,7 +263,7 @@ impl KeyCommand {
                         None if *keep || is_kept_by_default(engine, &key)? => {
                             rotate_and_keep(engine, key.id)
                         }
-                        None => rotate(engine, key.id, GracePeriod::DEFAULT),
+                        None => rotate(engine, key.id, GracePeriod::MAX),
                     }
                 })
             }

@@ -46,9 +46,18 @@ pub(crate) struct Change {
 
 impl Change {
     /// Returns the usage that is turned off, if data is lost without it.
-    pub(super) fn loses_data(&self) -> Option<Attribute> {
-        let usage = self.off?.attribute()?;
-        Attributes::RECOVER_DATA.has(usage).then_some(usage)
+    pub(super) fn loses_data(
+        &self,
+        engine: &UserClient,
+        key: &KeyArgument,
+    ) -> Result<Option<Attribute>, CliError> {
+        let Some(usage) = self.off.and_then(Flag::attribute) else { return Ok(None) };
+        let is_needed = match usage {
+            // A saved public key still verifies signatures, but only this key verifies its MACs.
+            Attribute::Verify => engine.find(key)?.spki_sha256.is_none(),
+            _ => Attributes::RECOVER_DATA.has(usage),
+        };
+        Ok(is_needed.then_some(usage))
     }
 
     fn change(&self) -> Option<AttributeChange> {
@@ -151,8 +160,10 @@ pub(crate) struct GracePeriod {
 }
 
 impl GracePeriod {
-    /// The period after the rotation of a key on which no stored data depends.
-    pub(super) const DEFAULT: Self = Self { seconds: 30 * 24 * 3600 };
+    /// The longest period, 136 years, which is the default for a key on which no data depends.
+    /// Unlike a retained version, the old key can be deleted alone, and the ACME client can still
+    /// rotate the new one.
+    pub(super) const MAX: Self = Self { seconds: u32::MAX };
 
     /// Returns whether the key is deleted immediately.
     pub(super) fn is_zero(self) -> bool {
@@ -184,6 +195,15 @@ pub(super) fn rotate(
     let end =
         timestamp(UnixMillis(new_key.created_at.0.saturating_add(u64::from(grace.seconds) * 1000)));
     let note = match new_key.attributes.has_any(Attributes::TLS_BOUND) {
+        true if grace == GracePeriod::MAX => format!(
+            "The old key is id:{key}. Its certificate still refers to it, and it signs \
+             handshakes until you delete it.\nServe a certificate for the new key (hsm cert csr), \
+             then run: hsm key delete id:{key}"
+        ),
+        false if grace == GracePeriod::MAX => format!(
+            "The old key is id:{key}; it no longer signs, encrypts or wraps.\nIt is kept until \
+             you run: hsm key delete id:{key}"
+        ),
         true => format!(
             "The old key is id:{key}. Its certificate still refers to it, and it signs \
              handshakes until {end}. Then it is deleted\npermanently: have a certificate issued \

@@ -131,9 +131,28 @@ fn a_rotation_keeps_the_versions_that_data_depends_on() {
 }
 
 #[test]
+fn a_rotation_without_grace_leaves_the_deletion_to_the_user() {
+    let cluster = cluster();
+    let old = cluster.json("web", GENERATE);
+    let rotated = cluster.as_user("web", "key rotate s");
+    let delete = format!("key delete id:{}", id(&old));
+    assert!(rotated.stderr.contains(&delete), "{rotated:?}");
+    let info = cluster.json("web", &format!("key info id:{}", id(&old)));
+    assert!(info["deleted_at"].as_str().unwrap() > "2150", "{info}");
+    assert_eq!(handshake(&cluster, &old), None);
+
+    // The request of the ACME client's next renewal.
+    cluster.json("web", "key rotate s --grace 91d");
+    cluster.json("web", &format!("{delete} --yes --wait"));
+    assert_eq!(handshake(&cluster, &old), Some(RefusalCode::NotFound));
+}
+
+#[test]
 fn turning_off_a_usage_that_data_depends_on_needs_confirmation() {
     let cluster = cluster();
-    for (usage, off) in [("encrypt", "decrypt"), ("wrap", "unwrap"), ("derive", "derive")] {
+    for (usage, off) in
+        [("encrypt", "decrypt"), ("wrap", "unwrap"), ("derive", "derive"), ("sign", "verify")]
+    {
         cluster.json("web", &format!("key generate-symmetric aes --usage {usage} --label {off}"));
         let has_usage = || {
             let key = cluster.json("web", &format!("key info {off}"));
@@ -146,6 +165,8 @@ fn turning_off_a_usage_that_data_depends_on_needs_confirmation() {
         cluster.json("web", &format!("{command} --yes"));
         assert!(!has_usage());
     }
+    cluster.json("web", "key generate-asymmetric-pair ec --curve p256 --label pair");
+    cluster.json("web", "key set-attribute pair --off verify");
 }
 
 #[test]
