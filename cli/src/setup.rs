@@ -224,11 +224,10 @@ impl Setup {
         let _lock = begin("hsm setup")?;
         if let Some(name) = self.add_proxy.as_ref().or(self.remove_proxy.as_ref()) {
             on_key_machine(timeout, report, |settings, anchor| {
-                let has_own_anchor = !files::exists(SAVED_KEY_ANSWERS.as_ref())
-                    && !clients::are_recorded(settings, timeout);
                 if let Some(directory) = &settings.allow_clients
-                    && has_own_anchor
                     && self.remove_proxy.is_some()
+                    && !files::exists(SAVED_KEY_ANSWERS.as_ref())
+                    && !clients::are_recorded(settings, timeout)?
                 {
                     return client_directory::remove(directory, name, settings, report);
                 }
@@ -320,8 +319,10 @@ impl Setup {
         let device_name = self.device_name(anchor::FILE)?;
         let settings = Settings::read()?;
         // A machine that was added by hand to a key machine's cluster may become its equal.
-        if !clients::are_recorded(&settings, timeout) {
-            network::check_has_no_other_clients(&settings)?;
+        if let Err(refusal) = network::check_has_no_other_clients(&settings)
+            && !clients::are_recorded(&settings, timeout)?
+        {
+            return Err(refusal);
         }
         let offers_tpm = self.check_unseal(&settings)?;
         let answers = KeyAnswers::obtain(self.answers.as_deref(), offers_tpm, report)?;

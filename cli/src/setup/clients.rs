@@ -192,12 +192,7 @@ impl<'a> Clients<'a> {
     }
 
     pub(super) fn list(&self) -> Result<ClientPage, CliError> {
-        let mut client = engines::connect(self.anchor.sockets, self.anchor.timeout)?;
-        if client.call(&ClusterInfo)?.state == ClusterState::Sealed {
-            let advice = "run hsm cluster unseal, then this command again";
-            return Err(CliError::setup(CliError::REFUSED, "the engines are sealed", advice));
-        }
-        list(&mut client)
+        list(&mut connect_unsealed(self.anchor.sockets, self.anchor.timeout)?)
     }
 
     /// Returns the certificate of a join file that an interrupted run has written. Any other file
@@ -311,9 +306,21 @@ pub(super) fn list(client: &mut Client) -> Result<ClientPage, CliError> {
 }
 
 /// Returns whether the running engines obey the store's list, whatever `allow-clients` says.
-pub(super) fn are_recorded(settings: &Settings, timeout: Duration) -> bool {
-    let Ok(mut client) = engines::connect(settings.sockets(), timeout) else { return false };
-    client.call(&ListClients { after: None }).is_ok_and(|list| list.enforced_by.is_some())
+pub(super) fn are_recorded(settings: &Settings, timeout: Duration) -> Result<bool, CliError> {
+    let mut client = connect_unsealed(settings.sockets(), timeout)?;
+    match client.call(&ListClients { after: None }).map_err(CliError::from) {
+        Err(error) if error.is_refusal(RefusalCode::UnknownOperation) => Ok(false),
+        list => Ok(list?.enforced_by.is_some()),
+    }
+}
+
+fn connect_unsealed(sockets: &Path, timeout: Duration) -> Result<Client, CliError> {
+    let mut client = engines::connect(sockets, timeout)?;
+    if client.call(&ClusterInfo)?.state == ClusterState::Sealed {
+        let advice = "run hsm cluster unseal, then this command again";
+        return Err(CliError::setup(CliError::REFUSED, "the engines are sealed", advice));
+    }
+    Ok(client)
 }
 
 /// Describes the key machines that have not confirmed that they obey the list.
