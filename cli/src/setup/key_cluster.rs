@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use keycore_wire::Secret;
+
 use super::anchor::Anchor;
 use super::clients::not_a_key_machine;
 use super::cluster::{Cluster, Location, Session};
@@ -64,16 +66,18 @@ impl KeyCluster<'_> {
         }
     }
 
-    /// Runs `work` as the admin of `--user`, or else of the saved answers.
+    /// Runs `work` as the admin of `--user`, or else of the saved answers. Obtains the password
+    /// unless it is `given`.
     fn as_admin(
         &self,
         local: &LocalMachine,
+        given: Option<Secret>,
         work: impl FnOnce(&Cluster<'_>, &Session) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
         let mut answers = KeyAnswers::read(SAVED_KEY_ANSWERS.as_ref())?;
         answers.admin = self.connection.user.clone().or(answers.admin);
         let admin = answers.admin();
-        let password = self.connection.password(&admin.name)?;
+        let password = given.map_or_else(|| self.connection.password(&admin.name), Ok)?;
         let cluster = Cluster {
             location: Location::Local { sockets: local.settings.sockets(), proxy_account: None },
             timeout: self.timeout(),

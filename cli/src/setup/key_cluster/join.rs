@@ -57,6 +57,8 @@ impl KeyCluster<'_> {
             admission.check(&members, version)?;
         }
         let secret = new_secret(file, &settings)?;
+        // A voter is repeating the command, and may be past the step that needs an admin.
+        let password = if is_voter { None } else { Some(self.admin_password(file)?) };
 
         // The engines start first, so that a machine on which they can't never gets a vote.
         let etcd = if is_voter {
@@ -85,7 +87,7 @@ impl KeyCluster<'_> {
             report.note(link.share("join")?);
             self.await_unsealed(local, &service)?;
             store::await_contact(timeout)?;
-            self.ensure_anchor_login(local)
+            self.ensure_anchor_login(local, password)
         };
         completed().inspect_err(|_| {
             report.warn(format_args!(
@@ -99,6 +101,17 @@ impl KeyCluster<'_> {
             report.warn(format_args!("delete {} here and where it was written", path.display()));
         }
         Ok(self.finish(&format!("{} has joined, and signs", file.address), &etcd.members()?))
+    }
+
+    fn admin_password(&self, file: &MachineFile) -> Result<Secret, CliError> {
+        match self.connection.password(self.connection.user.as_ref().unwrap_or(&file.admin)) {
+            Err(CliError::NotLoggedIn { .. }) => Err(CliError::setup(
+                CliError::USAGE,
+                "a key machine needs an admin's password to join",
+                "run this command in a terminal, or add --password-file FILE",
+            )),
+            password => password,
+        }
     }
 
     /// Writes the files that every key machine has.
@@ -154,7 +167,11 @@ impl KeyCluster<'_> {
 
     /// Lets this machine's engines log in as the trust anchor's user, and tests a signature. Uids
     /// are per machine, and only an admin can set them.
-    fn ensure_anchor_login(&self, local: &LocalMachine) -> Result<(), CliError> {
+    fn ensure_anchor_login(
+        &self,
+        local: &LocalMachine,
+        password: Option<Secret>,
+    ) -> Result<(), CliError> {
         let anchor = self.anchor(local);
         let outcome = retry(self.timeout(), || match authority::test_signature(&anchor) {
             Err(error) if !error.is_refusal(RefusalCode::BadCredentials) => Err(error),
@@ -163,7 +180,7 @@ impl KeyCluster<'_> {
         if outcome? {
             return Ok(());
         }
-        self.as_admin(local, |cluster, admin| {
+        self.as_admin(local, password, |cluster, admin| {
             anchor.ensure_user(cluster, admin, &cluster::list(admin)?)
         })
         .map_err(|error| {

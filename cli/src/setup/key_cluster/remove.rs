@@ -141,7 +141,7 @@ impl KeyCluster<'_> {
         store::await_contact(self.timeout())?;
         for entry in self.entries(local, removed)? {
             let machine = entry.machine;
-            self.as_admin(local, |_, admin| {
+            self.as_admin(local, None, |_, admin| {
                 let forget = || admin.borrow_mut().call(&ForgetMachine { machine });
                 // Wait outside the request, because each refusal is an audit record.
                 let is_silent = || match self.entries(local, removed) {

@@ -314,6 +314,7 @@ fn each_mistake_is_explained_and_each_step_can_be_interrupted() {
         (with_etcd(keys2, "echo etcd Version: 3.99.0", join), 1, "the same minor version"),
         (keys2.run(&edited("head -n -3")), 65, "is damaged"),
         (keys2.run(&edited("sed s/keys2/keys3/")), 65, "for another address"),
+        (keys2.run("hsm setup --join keys2.join"), 2, "needs an admin's password"),
         (keys3.run(join), 69, "this machine connects from 192.0.2.3"),
         (keys1.run(join), 1, "this machine is keys1.example.org"),
     ] {
