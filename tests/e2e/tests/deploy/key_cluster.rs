@@ -374,6 +374,10 @@ fn custodians_unseal_each_machine() {
     unseal(keys1);
     add_machine(keys1, 2, keys2);
     assert_fails(&keys2.run(&join_command(2)), 75, "run hsm cluster unseal here");
+    // Without saved answers, it resembles a machine that was added by hand.
+    keys2.run("mv /etc/hsm-engine/setup.toml .").success();
+    assert_fails(&keys2.run("hsm setup --engines-only"), 1, "the engines are sealed");
+    keys2.run("mv setup.toml /etc/hsm-engine").success();
     unseal(keys2);
     keys2.run(&join_command(2)).success();
     await_keys(keys1, &[await_change(keys2, "unsealed")]);
