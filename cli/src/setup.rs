@@ -70,7 +70,7 @@ use engines::{Requirements, Settings};
 use join::Remote;
 use join_file::JoinFile;
 use key_answers::{KeyAnswers, SAVED_KEY_ANSWERS};
-use key_cluster::{KeyCluster, MachineFile, WithoutMajority};
+use key_cluster::{KeyCluster, MachineFile, ProvisionedMember, WithoutMajority};
 use key_machine::KeyMachine;
 use link::Link;
 use proxy::Proxy;
@@ -178,6 +178,9 @@ pub(crate) struct Setup {
     /// be off
     #[arg(long, requires = "remove_machine")]
     force: bool,
+
+    #[command(flatten)]
+    member: Option<ProvisionedMember>,
 }
 
 impl Setup {
@@ -207,6 +210,10 @@ impl Setup {
             join_file = Some(JoinFile::parse(path, &text)?);
         }
         reject_connection_options(connection)?;
+        if let Some(member) = &self.member {
+            let _lock = begin("hsm setup")?;
+            return key_cluster.provision(member);
+        }
         if let (Some(address), Some(out)) = (&self.add_machine, &self.out) {
             let _lock = begin("hsm setup")?;
             return key_cluster.add(address, out);

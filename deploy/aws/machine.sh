@@ -16,9 +16,10 @@ else
     engine_clients=$NETWORK.0.0/16
 fi
 own=$(echo "$one $two $three" | cut -d' ' -f"$number")
-others=$(printf '%s\n' "$one" "$two" "$three" | grep -Fvx "$own")
+others=$(printf '%s\n' "$one" "$two" "$three" | grep -Fvx "$own" | paste -sd,)
 # Machine 1 keeps new certificates here until the engines have the CA's key.
 made=/root/hsm-certificates
+units=/etc/systemd/system
 engine_verb=start
 export SECRETS="$scratch/users" TLS_NAME=engines.hsm.internal
 
@@ -37,11 +38,6 @@ install_packages() {
 }
 
 install_units() {
-    units=/etc/systemd/system
-    # Earlier bundles had their own unit, which would hide the package's. It ran as Debian's user
-    # etcd, who still owns the member's files.
-    rm -f $units/hsm-etcd.service
-    printf '[Service]\nUser=etcd\n' | write $units/hsm-etcd.service.d/user.conf
     # The instance role can read the unseal secret, so services must not get its credentials.
     for service in hsm-proxy hsm-store-link hsm-etcd; do
         printf '[Service]\nIPAddressDeny=link-local\n' | write $units/$service.service.d/aws.conf
@@ -101,36 +97,6 @@ install_secrets() {
     install -CDm 600 --backup=numbered "$scratch/unseal" /etc/hsm-engine/unseal
     install -CDm 600 -o hsm-proxy "$SECRETS/web" /etc/hsm-proxy/password
     install -CDm 600 -o hsm-proxy -t /etc/hsm-proxy "$scratch"/tls/*
-    install -CDm 600 -o etcd -t /etc/hsm-etcd "$scratch"/etcd/ca.crt "$scratch"/etcd/member.*
-    install -CDm 600 -o hsm-store-link -t /etc/hsm-store-link \
-        "$scratch"/etcd/ca.crt "$scratch"/etcd/link.*
-}
-
-other_members() (
-    cd /etc/hsm-store-link
-    endpoints=$(echo "$others" | sed 's|.*|https://&:2379|' | paste -sd,)
-    etcdctl --cacert ca.crt --cert link.crt --key link.key --endpoints "$endpoints" member "$@"
-)
-
-# A member that has lost its data must not vote under its old identity: it is removed and added.
-configure_etcd() {
-    state=new
-    if members=$(other_members list 2>/dev/null); then
-        member=$(echo "$members" | grep -F "//$own:2380" || true)
-        if contains "$member" "//$own:2379"; then
-            other_members remove "${member%%,*}"
-            member=
-        fi
-        [ -n "$member" ] || other_members add "m$number" --peer-urls "https://$own:2380" >/dev/null
-        # Only a founding member has a name before its first start.
-        contains "$member" " m$number," || state=existing
-    fi
-    write /etc/hsm-etcd/member.env <<END
-URL=https://$own
-ETCD_NAME=m$number
-ETCD_INITIAL_CLUSTER=m1=https://$one:2380,m2=https://$two:2380,m3=https://$three:2380
-ETCD_INITIAL_CLUSTER_STATE=$state
-END
 }
 
 # Limits each of the two audit logs to a fifth of the 40 GiB disk, unless more-engine.toml has its
@@ -140,13 +106,6 @@ limit_audit_log() {
 }
 
 start_engines() {
-    write /etc/hsm-store-link/link.toml <<END
-[etcd]
-endpoints = [$(for machine in $own $others; do printf '"https://%s:2379", ' "$machine"; done)]
-ca = "/etc/hsm-store-link/ca.crt"
-certificate = "/etc/hsm-store-link/link.crt"
-key = "/etc/hsm-store-link/link.key"
-END
     cat - deploy/aws/more-engine.toml >/etc/hsm-engine/next.toml <<END
 # Written by hsm-update. Make changes in deploy/aws/more-engine.toml of the bundle.
 zone = "$(echo "$ZONES" | cut -d' ' -f"$number")"
@@ -165,21 +124,29 @@ END
     cmp -s /etc/hsm-engine/next.toml /etc/hsm-engine/engine.toml || engine_verb=restart
     mv /etc/hsm-engine/next.toml /etc/hsm-engine/engine.toml
     systemctl "$engine_verb" hsm-engine
-    # The link of an earlier bundle leads to the unit that was removed.
-    systemctl --quiet reenable hsm-etcd
-    systemctl --quiet enable --now hsm-etcd hsm-engine hsm-store-link
+    systemctl --quiet enable hsm-engine
 }
 
-join_cluster() {
-    [ "$number" = 1 ] && first=true || first=false
+# Runs this machine's etcd member and link. Without --first-member, the engines join the cluster.
+set_up_member() {
+    hsm setup --member "$own" --member-peers "$others" --member-certificates "$scratch/etcd" "$@"
+}
+
+create_cluster() {
     # Use a copy, so that root never reads a directory that another user can modify.
     cp -a "$SECRETS" "$scratch/founder"
     chown -R hsm-engine "$scratch/founder"
     chmod 711 "$scratch"
     runuser -u hsm-engine -- env CONFIG=/etc/hsm-engine/engine.toml STATE=/var/lib/hsm-engine \
-        SECRETS="$scratch/founder" FIRST="$first" SHARED=true BEGIN=secret \
+        SECRETS="$scratch/founder" FIRST=true SHARED=true BEGIN=secret \
         sh deploy/chart/scripts/cluster.sh
     rm -rf $made
+}
+
+# The proxy's check could succeed with the engines of other machines alone.
+engines_are_active() {
+    contains "$(hsm --output json cluster info 2>/dev/null)" '"state":"active"' ||
+        wait_for "the engines to open the store"
 }
 
 start_proxy() {
@@ -240,8 +207,17 @@ install_packages
 install_units
 repeat fetch_certificates
 install_secrets
-[ -d /var/lib/hsm-etcd/member/wal ] || repeat configure_etcd
 start_engines
-join_cluster
+if [ -e $units/hsm-etcd.service ]; then
+    # A machine of release 0.7.0 keeps its own unit and files for etcd, until it is replaced.
+    systemctl start hsm-etcd hsm-store-link
+elif [ -d $made ]; then
+    # Only the machine that made the certificates creates the cluster. Its replacement joins.
+    repeat set_up_member --first-member
+    create_cluster
+else
+    repeat set_up_member
+fi
+repeat engines_are_active
 start_proxy
 echo "machine $number is up to date"

@@ -30,15 +30,17 @@ mod join;
 mod machine_file;
 mod members;
 mod probe;
+mod provisioned;
 mod remove;
 mod store;
 
 pub(super) use machine_file::MachineFile;
+pub(super) use provisioned::ProvisionedMember;
 pub(super) use remove::WithoutMajority;
 
 use members::Members;
 
-/// The options that all three commands share.
+/// The options that all commands share.
 pub(super) struct KeyCluster<'a> {
     /// Has the timeout, and may name the admin and a password file.
     pub(super) connection: &'a Connection,

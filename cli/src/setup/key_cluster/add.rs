@@ -48,7 +48,7 @@ impl KeyCluster<'_> {
             }
             Standing::Shared => Etcd::open(self.timeout(), self.report)?,
         };
-        if !etcd::has_majority() {
+        if !etcd.has_majority() {
             return Err(CliError::setup(
                 CliError::TEMPORARY,
                 "this machine's etcd member is not part of a majority, so no machine can join",
@@ -121,7 +121,7 @@ impl KeyCluster<'_> {
         let link = StoreLink::prepare(&local.engine_account, self.timeout(), self.report)?;
         link.configure_engines(local)?;
         store::reload_engines(&local.settings)?;
-        link.start(&etcd.credentials)?;
+        link.start(&etcd.credentials, &[&etcd::loopback()])?;
         link.share("publish")?;
         self.report.created("the shared store");
         Ok(etcd)

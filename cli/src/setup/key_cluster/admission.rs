@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use super::etcd::{self, Etcd, Version, etcdctl};
-use super::machine_file::MachineFile;
 use super::members::{self, Member, Members, PEER_PORT};
 use super::probe::{CLOCK_ADVICE, Probe};
 use super::retry;
@@ -28,20 +27,20 @@ pub(super) struct Admission<'a> {
 }
 
 impl<'a> Admission<'a> {
-    /// Finds a member that responds, and returns its list of members. Changes nothing, and needs no
-    /// majority, which may depend on this machine.
+    /// Finds a member that responds among `others`, which must not be empty, and returns its list
+    /// of members. Changes nothing, and needs no majority, which may depend on this machine.
     pub(super) fn contact(
-        file: &'a MachineFile,
+        own: &'a Address,
+        others: &[Address],
         probe: Probe,
         timeout: Duration,
         report: &'a Report,
     ) -> Result<(Self, Members), CliError> {
         let mut failure = None;
-        for address in &file.members {
+        for address in others {
             match probe.members(address) {
                 Ok(members) => {
                     let contact = address.clone();
-                    let own = &file.address;
                     return Ok((Self { own, contact, probe, timeout, report }, members));
                 }
                 // The client port ignores this machine's address, so its error is more specific.
@@ -51,7 +50,7 @@ impl<'a> Admission<'a> {
                 Err(_) => {}
             }
         }
-        Err(failure.expect("a join file lists a member"))
+        Err(failure.expect("there is another member"))
     }
 
     /// Checks the ports, the clock and the version of each other member. Changes nothing.
@@ -108,7 +107,7 @@ impl<'a> Admission<'a> {
     }
 
     fn add_and_promote(&self, etcd: &Etcd<'_>) -> Result<(), CliError> {
-        // A learner that has lost its data must not return under its old identity.
+        // A member that has lost its data must not return under its old identity.
         if self.members()?.find(self.own).is_some_and(Member::has_started) && !etcd::has_data() {
             retry(self.timeout, || self.remove())?;
         }

@@ -21,7 +21,7 @@ use crate::setup::service::{Service, is_active};
 use crate::setup::{files, ports};
 
 /// The name of the unit and of its user.
-const NAME: &str = "hsm-etcd";
+pub(super) const NAME: &str = "hsm-etcd";
 
 const DIRECTORY: &str = "/etc/hsm-etcd";
 const ENVIRONMENT: &str = "/etc/hsm-etcd/member.env";
@@ -40,7 +40,9 @@ const MAJORITY_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Etcd<'a> {
     account: Account,
     pub(super) credentials: Credentials,
-    probe: Probe,
+    /// The address at which setup reaches this member.
+    endpoint: Address,
+    pub(super) probe: Probe,
     timeout: Duration,
     report: &'a Report,
 }
@@ -57,7 +59,7 @@ impl<'a> Etcd<'a> {
         let credentials = Credentials::read(DIRECTORY.as_ref(), &account)?;
         let probe = Probe::new(&credentials)
             .ok_or_else(|| broken(format!("the key in {DIRECTORY} is damaged")))?;
-        Ok(Self { account, credentials, probe, timeout, report })
+        Ok(Self { account, credentials, endpoint: loopback(), probe, timeout, report })
     }
 
     pub(super) fn install(
@@ -69,13 +71,18 @@ impl<'a> Etcd<'a> {
         Self::open(timeout, report)
     }
 
+    /// Replaces the loopback address, for a certificate that does not name it.
+    pub(super) fn with_endpoint(self, endpoint: Address) -> Self {
+        Self { endpoint, ..self }
+    }
+
     /// Starts a cluster whose only member is this one, unless it has done so before.
     pub(super) fn found(&self, address: &Address) -> Result<(), CliError> {
         if !has_data() {
             self.configure(address, &[address], "new")?;
         }
         self.start()?;
-        self.service().wait_until(self.timeout, read)?;
+        self.service().wait_until(self.timeout, || self.read())?;
         // A member that has lost its data must not start another cluster.
         self.configure(address, &[address], "existing")
     }
@@ -101,7 +108,7 @@ impl<'a> Etcd<'a> {
         let started = systemctl(&["start"]);
         remove_if_present(ONCE, std::fs::remove_file)?;
         started?;
-        self.service().wait_until(self.timeout, read)
+        self.service().wait_until(self.timeout, || self.read())
     }
 
     /// Stops a member that is not part of a cluster, and deletes its data.
@@ -113,7 +120,7 @@ impl<'a> Etcd<'a> {
     }
 
     pub(super) fn members(&self) -> Result<Members, CliError> {
-        self.probe.members(&loopback()).map_err(|error| {
+        self.probe.members(&self.endpoint).map_err(|error| {
             let advice = "see journalctl -u hsm-etcd. If this machine was removed, erase it as in \
                           docs/key-machine.md";
             CliError::setup(CliError::TEMPORARY, error.to_string(), advice)
@@ -122,6 +129,16 @@ impl<'a> Etcd<'a> {
 
     pub(super) fn service(&self) -> Service<'_> {
         Service::etcd(&self.account, ENVIRONMENT.into())
+    }
+
+    /// Returns whether this member belongs to a majority.
+    pub(super) fn has_majority(&self) -> bool {
+        retry(MAJORITY_TIMEOUT, || self.read()).is_ok()
+    }
+
+    /// Makes a linearizable read, which only a majority can answer.
+    fn read(&self) -> Result<(), CliError> {
+        etcdctl(&self.endpoint, &["get", "hsm-setup"])
     }
 
     fn configure(&self, own: &Address, all: &[&Address], state: &str) -> Result<(), CliError> {
@@ -234,16 +251,6 @@ fn installed_version() -> Result<Version, CliError> {
         None => "etcd --version shows no version".to_owned(),
     };
     Err(CliError::setup(CliError::REFUSED, problem, advice))
-}
-
-/// Returns whether this machine's member belongs to a majority.
-pub(super) fn has_majority() -> bool {
-    retry(MAJORITY_TIMEOUT, read).is_ok()
-}
-
-/// Makes a linearizable read at this machine's member, which only a majority can answer.
-fn read() -> Result<(), CliError> {
-    etcdctl(&loopback(), &["get", "hsm-setup"])
 }
 
 /// Sends a request to the member at `address`.

@@ -51,7 +51,8 @@ impl KeyCluster<'_> {
         check_is_blank_or_joining(file, &settings)?;
         let version = etcd::check_machine(&file.address)?;
         let probe = Probe::new(&file.credentials).ok_or_else(|| damaged(path, "its key"))?;
-        let (admission, members) = Admission::contact(file, probe, timeout, report)?;
+        let (admission, members) =
+            Admission::contact(&file.address, &file.members, probe, timeout, report)?;
         let is_voter = check_membership(file, &members, &settings)?;
         if !is_voter {
             admission.check(&members, version)?;
@@ -83,7 +84,7 @@ impl KeyCluster<'_> {
             admission.complete(&etcd)?;
         }
         let completed = || {
-            link.start(&etcd.credentials)?;
+            link.start(&etcd.credentials, &[&etcd::loopback()])?;
             report.note(link.share("join")?);
             self.await_unsealed(local, &service)?;
             store::await_contact(timeout)?;

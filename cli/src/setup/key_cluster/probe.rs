@@ -31,6 +31,7 @@ pub(super) const CLOCK_ADVICE: &str = "compare the clocks of both machines (date
                                        wrong one, and run this command again";
 
 /// A TLS client with a member's certificate.
+#[derive(Clone)]
 pub(super) struct Probe(Arc<ClientConfig>);
 
 /// A member's response on its client port.

@@ -42,7 +42,7 @@ impl KeyCluster<'_> {
         }
         let etcd = &Etcd::open(self.timeout(), self.report)?;
         etcd.start()?;
-        let has_majority = etcd::has_majority();
+        let has_majority = etcd.has_majority();
         // Only now, because a member that has just started lists past members while it recovers.
         let before = etcd.members()?;
         // An interrupted run may have removed only the member.

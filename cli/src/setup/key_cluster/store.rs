@@ -12,6 +12,7 @@ use crate::account::Account;
 use crate::error::CliError;
 use crate::setup::engines::Settings;
 use crate::setup::files;
+use crate::setup::key_answers::Address;
 use crate::setup::program::{self, RETRY_ADVICE, command, run};
 use crate::setup::report::Report;
 use crate::setup::service::{ENGINE_CONFIGURATION, Service};
@@ -90,16 +91,21 @@ impl<'a> StoreLink<'a> {
         Ok(())
     }
 
-    /// Starts the link. It lists only this machine's member, so that no other machine's files
-    /// change with the membership.
-    pub(super) fn start(&self, credentials: &Credentials) -> Result<(), CliError> {
+    /// Starts the link. A key machine's `endpoints` are only its own member, so that no other
+    /// machine's files change with the membership.
+    pub(super) fn start(
+        &self,
+        credentials: &Credentials,
+        endpoints: &[&Address],
+    ) -> Result<(), CliError> {
+        let urls: Vec<_> = endpoints.iter().map(|it| members::url(it, CLIENT_PORT)).collect();
         credentials.install(DIRECTORY.as_ref(), &self.account, self.report)?;
         files::ensure(CONFIGURATION.as_ref(), files::PUBLIC, self.report, || {
             Ok(format!(
-                "{}[etcd]\nendpoints = [\"{}\"]\nca = \"{DIRECTORY}/{CA}\"\n\
+                "{}[etcd]\nendpoints = {}\nca = \"{DIRECTORY}/{CA}\"\n\
                  certificate = \"{DIRECTORY}/{CERTIFICATE}\"\nkey = \"{DIRECTORY}/{KEY}\"\n",
                 files::reference_comment("link-settings.md"),
-                members::url(&etcd::loopback(), CLIENT_PORT)
+                toml::Value::from(urls)
             ))
         })?;
         // The unit reports its own readiness.

@@ -5,7 +5,10 @@ mod instance;
 
 use std::fs;
 
+use hsm_e2e::wait;
 use hsm_hosts::Network;
+use serde_json::Value;
+use tempfile::TempDir;
 
 use crate::json::{items, text};
 use crate::workstation::{Workstation, commands};
@@ -13,84 +16,157 @@ use instance::Instance;
 
 const MOCK: &str = "python3 \"$TESTS/aws/mock.py\"";
 
+/// The surroundings of a stack's machines.
+struct Stack {
+    operator: Workstation,
+    plan: Value,
+    network: Network,
+    _folder: TempDir,
+}
+
+impl Stack {
+    /// Runs `prepare` on the workstation, and then creates the stack and its three machines.
+    fn create(prepare: &str) -> (Self, [Instance; 3]) {
+        let folder = tempfile::tempdir().unwrap();
+        let network = Network::create();
+        let operator = Workstation::boot(&network, folder.path(), &[]);
+        operator.sh(prepare);
+        deploy(&operator, "");
+        operator.serve("aws", &format!("exec {MOCK} serve"));
+        operator.until("connects 10.77.0.1 4566");
+        let plan = operator.attempt(&format!("{MOCK} plan")).json();
+        let stack = Self { operator, plan, network, _folder: folder };
+
+        let machines = [1, 2, 3].map(|number| stack.launch(number));
+        machines.iter().for_each(Instance::await_signal);
+        machines[0].run(&commands("## On a machine")).success();
+        for file in ["ca.pem", "www.csr"] {
+            let content = machines[0].run(&format!("cat {file}")).success();
+            fs::write(stack.operator.path(file), content).unwrap();
+        }
+        machines.iter().for_each(|machine| stack.await_site(machine));
+        stack.operator.sh(&format!("echo {} www.example.org >>hosts", machines[1].address));
+        (stack, machines)
+    }
+
+    fn launch(&self, number: usize) -> Instance {
+        Instance::launch(&self.operator, &self.network, &self.plan, number)
+    }
+
+    fn await_site(&self, machine: &Instance) {
+        let address = &machine.address;
+        for check in items(&self.plan["health"]) {
+            self.operator.until(&format!("curl --fail -m5 http://{address}:{}", text(check)));
+        }
+        self.operator.until(&format!("visit --connect-to ::{address}: | grep -x 'a page'"));
+    }
+
+    /// A login needs a commit, which needs the vote of `voter` while `other` is off.
+    fn assert_votes(&self, voter: &Instance, other: &mut Instance) {
+        other.power_off();
+        let login = "hsm --user web --password-file /etc/hsm-proxy/password key info www";
+        wait::eventually("a commit", || voter.run(login).code == Some(0));
+        other.boot(&self.operator, &self.network);
+        self.await_site(other);
+    }
+}
+
+fn deploy(operator: &Workstation, parameters: &str) {
+    operator.follow_doc_section("## Create the stack");
+    operator.sh(&format!("aws cloudformation deploy Upstream=http://10.77.0.1 {parameters}"));
+}
+
 #[test]
 #[ignore = "manual: cargo xtask images --check"]
 fn three_machines_serve_the_site_and_the_first_can_be_replaced() {
-    let folder = tempfile::tempdir().unwrap();
-    let network = Network::create();
-    let operator = Workstation::boot(&network, folder.path(), &[]);
-    let deploy = |parameters: &str| {
-        operator.follow_doc_section("## Create the stack");
-        operator.sh(&format!("aws cloudformation deploy Upstream=http://10.77.0.1 {parameters}"));
-    };
-    deploy("");
-    operator.serve("aws", &format!("exec {MOCK} serve"));
-    operator.until("connects 10.77.0.1 4566");
-    let plan = operator.attempt(&format!("{MOCK} plan")).json();
-    let launch = |number| Instance::launch(&operator, &network, &plan, number);
-    let await_site = |machine: &Instance| {
-        let address = &machine.address;
-        for check in items(&plan["health"]) {
-            operator.until(&format!("curl --fail -m5 http://{address}:{}", text(check)));
-        }
-        operator.until(&format!("visit --connect-to ::{address}: | grep -x 'a page'"));
-    };
-
-    let mut machines = [1, 2, 3].map(launch);
-    machines.iter().for_each(Instance::await_signal);
-    machines[0].run(&commands("## On a machine")).success();
-    for file in ["ca.pem", "www.csr"] {
-        fs::write(operator.path(file), machines[0].run(&format!("cat {file}")).success()).unwrap();
-    }
-    machines.iter().for_each(await_site);
+    let (stack, mut machines) = Stack::create("");
+    let operator = &stack.operator;
     machines[0].run("grep -x 'mib = 8192' /etc/hsm-engine/engine.toml").success();
     let second = machines[1].address.clone();
     for port in [2223, 2379] {
         assert_ne!(operator.attempt(&format!("connects {second} {port}")).code, Some(0));
     }
 
-    operator.sh(&format!("echo {second} www.example.org >>hosts"));
     operator.assert_no_downtime("machine 1 lost and replaced, the engines of 2 stopped", || {
         machines[1].run("systemctl stop hsm-engine").success();
         machines[0].power_off();
-        machines[0] = launch(1);
+        machines[0] = stack.launch(1);
         machines[0].await_signal();
     });
-    await_site(&machines[0]);
-    // A login needs a commit, which now needs the vote of the new etcd member.
-    machines[2].power_off();
-    let login = "hsm --user web --password-file /etc/hsm-proxy/password key info www";
-    hsm_e2e::wait::eventually("a commit", || machines[0].run(login).code == Some(0));
-    machines[2].boot(&operator, &network);
-    await_site(&machines[2]);
+    stack.await_site(&machines[0]);
+    let [first, _, third] = &mut machines;
+    stack.assert_votes(first, third);
 
     operator.assert_no_downtime("an update with a wrong certificate refused", || {
         operator.sh("cp other/tls/client.crt deploy/aws/chain.pem");
-        deploy("Certificate=chain");
+        deploy(operator, "Certificate=chain");
         let update = machines[1].run("hsm-update 2>&1");
         assert!(update.code != Some(0) && update.stdout.contains("www.example.org"), "{update:?}");
     });
     operator.sh("certify; cp www.pem deploy/aws/chain.pem");
-    deploy("Certificate=chain");
-    // A stack of an earlier bundle has its own unit for etcd.
-    let own_unit = "systemctl cat hsm-etcd >/unit; mv /unit /etc/systemd/system/hsm-etcd.service";
-    machines[1].run(&format!("{own_unit}; systemctl reenable hsm-etcd")).success();
+    deploy(operator, "Certificate=chain");
+    let etcd_pid = "systemctl show --property=MainPID hsm-etcd";
+    let before = machines[1].run(etcd_pid).success();
     machines[1].run("hsm-update").success();
-    machines[1].run("test ! -e /etc/systemd/system/hsm-etcd.service").success();
-    machines[1]
-        .run("test -e /etc/systemd/system/multi-user.target.wants/hsm-etcd.service")
-        .success();
-    machines[1].run("systemctl restart hsm-etcd").success();
-    hsm_e2e::wait::eventually("etcd listens", || {
-        !machines[1].run("ss -Hltn 'sport = :2379'").success().is_empty()
-    });
-    await_site(&machines[1]);
+    assert_eq!(machines[1].run(etcd_pid).success(), before);
+    stack.await_site(&machines[1]);
 
     operator.serve("acme", "serve_acme");
     operator.until("trust_acme");
-    deploy("Certificate=acme AcmeDirectory=https://10.77.0.1:14000/dir");
+    deploy(operator, "Certificate=acme AcmeDirectory=https://10.77.0.1:14000/dir");
     let anchor = operator.sh("cat other/etcd/ca.crt");
     machines[1].run(&format!("echo '{anchor}' >>/etc/ssl/certs/ca-certificates.crt")).success();
     machines[1].run("hsm-update").success();
-    await_site(&machines[1]);
+    stack.await_site(&machines[1]);
+}
+
+/// `tests/engines/earlier_release.rs` says how to build the old programs. They must still be in
+/// their checkout. `docs/internals/testing.md` has the command.
+#[test]
+#[ignore = "manual: set HSM_OLD_BIN_DIR to the programs of 0.7.0"]
+fn a_stack_of_the_previous_release_is_updated_and_its_machines_replaced() {
+    let old = std::env::var("HSM_OLD_BIN_DIR").expect("$HSM_OLD_BIN_DIR");
+    let (stack, mut machines) = Stack::create(&format!("use_old_release '{old}'"));
+    let operator = &stack.operator;
+    let is_new = |machine: &Instance| machine.run("hsm setup --help").success().contains("--list");
+    assert!(!machines.iter().any(is_new));
+
+    operator.sh("use_current_release");
+    deploy(operator, "");
+    operator.assert_no_downtime("an update from 0.7.0", || {
+        for machine in &machines {
+            machine.run("hsm-update").success();
+        }
+    });
+    assert!(machines.iter().all(is_new));
+    machines.iter().for_each(|machine| stack.await_site(machine));
+
+    operator.assert_no_downtime("machine 1 replaced while etcd is down", || {
+        machines[0].power_off();
+        for machine in &machines[1..] {
+            machine.run("systemctl stop hsm-etcd").success();
+        }
+        machines[0] = stack.launch(1);
+        wait::until("machine 1 finds no member", 10 * wait::DEFAULT_TIMEOUT, || {
+            std::thread::sleep(std::time::Duration::from_secs(1));
+            let log = machines[0].run("cat /var/log/user-data").stdout;
+            log.contains("can't use etcd at").then_some(())
+        });
+        machines[0].run("test ! -e /var/lib/hsm-etcd/member").success();
+        for machine in &machines[1..] {
+            machine.run("systemctl start hsm-etcd").success();
+        }
+        machines[0].await_signal();
+    });
+    stack.await_site(&machines[0]);
+    let [first, _, third] = &mut machines;
+    stack.assert_votes(first, third);
+
+    // This one joins a new member and an old one.
+    machines[2].power_off();
+    machines[2] = stack.launch(3);
+    machines[2].await_signal();
+    stack.await_site(&machines[2]);
+    let [first, _, third] = &mut machines;
+    stack.assert_votes(third, first);
 }

@@ -5,13 +5,40 @@ mount --bind hosts /etc/hosts
 mount --bind /dev/null /etc/resolv.conf
 
 set_up_workstation() {
-    cp -r "$TESTS/../../../../deploy" .
-    mkdir pages target
+    mkdir pages
     echo 'a page' >pages/index.html
-    [ -z "$PACKAGES" ] || ln -s "$PACKAGES" target/dist
+    use_current_release
     ip route add 10.0.0.0/8 dev eth0
     # An external CA, which also certifies this host's servers.
     sh deploy/certificates.sh other IP:10.77.0.1,IP:127.0.0.1
+}
+
+use_current_release() {
+    rm -rf deploy target
+    cp -r "$TESTS/../../../../deploy" .
+    mkdir target
+    [ -z "$PACKAGES" ] || ln -s "$PACKAGES" target/dist
+}
+
+# use_old_release CHECKOUT/target/PROFILE: its scripts, and packages with its programs and units.
+use_old_release() {
+    rm -r deploy target/dist
+    cp -r "$1/../../deploy" .
+    mkdir target/dist
+    for name in hsm-engine hsm-proxy hsm-tools; do
+        package=$(basename "$PACKAGES/$name"_*.deb)
+        dpkg-deb --raw-extract "$PACKAGES/$package" unpacked
+        for file in unpacked/usr/bin/*; do
+            [ ! -e "$1/${file##*/}" ] || strip -o "$file" "$1/${file##*/}"
+        done
+        find unpacked -path '*/systemd/system/*.service' | while read -r file; do
+            old=$1/../../docs/systemd/${file##*/}
+            if [ -e "$old" ]; then sed 's|/usr/local|/usr|g' "$old" >"$file"; else rm "$file"; fi
+        done
+        sed -i 's/^Version: .*/Version: 0/' unpacked/DEBIAN/control
+        dpkg-deb -Znone --build unpacked "target/dist/$package"
+        rm -r unpacked
+    done
 }
 
 # A new client, with a full handshake.
