@@ -305,10 +305,15 @@ fn each_mistake_is_explained_and_each_step_can_be_interrupted() {
         keys.run("nft delete table inet test").success();
         output
     };
+    // faketime names a semaphore after its pid, which other tests' pid namespaces use too.
+    let with_clock = |offset: &str| {
+        let line = format!("mount -t tmpfs tmpfs /dev/shm && faketime -f {offset} {join}");
+        keys2.run(&format!("unshare --mount sh -c '{line}'"))
+    };
     let edited = |edit: &str| format!("umask 077; {edit} <keys2.join >x; hsm setup --join x");
     for (output, code, message) in [
-        (keys2.run(&format!("faketime -f -2d {join}")), 69, "compare the clocks"),
-        (keys2.run(&format!("faketime -f +5m {join}")), 1, "compare the clocks"),
+        (with_clock("-2d"), 69, "compare the clocks"),
+        (with_clock("+5m"), 1, "compare the clocks"),
         (with_closed(keys1, "tcp dport 2379 reject", join), 69, "each firewall admits"),
         (with_closed(keys1, "tcp dport 2380 reject", join), 69, "each firewall admits"),
         (with_etcd(keys2, "echo etcd Version: 3.99.0", join), 1, "the same minor version"),
