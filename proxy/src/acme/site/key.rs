@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use keycore_client::Error;
-use keycore_wire::{Attributes, KeyTemplate, PublicKeyReply, RefusalCode};
+use keycore_wire::{Attribute, Attributes, KeyInfo, KeyTemplate, PublicKeyReply, RefusalCode};
 
 use super::{AcmeClient, AcmeSite};
 use crate::acme::error::AcmeError;
@@ -67,7 +67,10 @@ impl AcmeClient {
                 {
                     match keys.rotate(key.info.id, site_key::renewal_grace(lifetime)) {
                         // A certificate for the old key is better than an expired one.
-                        Err(refusal) if prevents_only_rotation(&refusal, occasion) => {
+                        Err(refusal)
+                            if prevents_only_rotation(&refusal, occasion)
+                                || forbids_grace_period(&key.info, &refusal) =>
+                        {
                             tracing::warn!(%label, %refusal, "renewing with the old key");
                             Ok(key)
                         }
@@ -143,6 +146,14 @@ fn prevents_only_rotation(error: &Error, occasion: Occasion) -> bool {
         Error::DeadlineExceeded | Error::NoEngine { .. } => occasion != Occasion::FirstAttempt,
         _ => false,
     }
+}
+
+/// Whether the rotation was refused because of the key's attributes, as after `hsm key rotate
+/// --keep`. The same code also means that another proxy has just rotated the key.
+fn forbids_grace_period(key: &KeyInfo, error: &Error) -> bool {
+    let is_rotatable =
+        key.attributes.has(Attribute::Destroyable) && key.attributes.has(Attribute::Modifiable);
+    !is_rotatable && matches!(error, Error::Refused(it) if it.code == RefusalCode::AttributeFixed)
 }
 
 /// Returns how long ago `created_at` was, which is in milliseconds of Unix time.

@@ -176,6 +176,33 @@ fn a_proxy_renews_by_itself_after_its_key_is_rotated() {
 
 #[test]
 #[ignore = "needs pebble"]
+fn a_site_is_renewed_although_its_key_retains_its_versions() {
+    let stack = Stack::start();
+    let home = tempfile::tempdir().unwrap();
+    let upstream = Upstream::start();
+    let mut proxy = ProxyProcess::new(home.path());
+    let options = AuthorityOptions { lifetime: 30, bad_nonces: 0, ..proxy.options() };
+    let mut authority = Authority::prepare(AuthorityTools::find(), home.path(), options);
+    authority.start();
+    proxy.configure(&stack, &upstream.url(), &authority.settings());
+    proxy.start();
+    proxy.await_served(&authority.root());
+
+    let label = format!("hsm-proxy-acme-{HOST}-p384");
+    run(stack.hsm_as("web").args(["key", "rotate", &label, "--keep"])).success();
+    // The next renewal uses the new key, and the one after it tries to rotate that.
+    wait::until("a rotation is refused", TIMEOUT, || {
+        proxy.log().contains("the key keeps its versions").then_some(())
+    });
+    wait::eventually("the site is renewed with that key", || {
+        let log = proxy.log();
+        let after = log.split_once("renewing with the old key");
+        after.is_some_and(|(_, after)| after.contains("obtained a new certificate"))
+    });
+}
+
+#[test]
+#[ignore = "needs pebble"]
 fn sites_of_the_cluster_follow_the_settings_and_are_monitored_by_all_proxies() {
     let stack = Stack::start();
     let homes = [(); 2].map(|()| tempfile::tempdir().unwrap());
