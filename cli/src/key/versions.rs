@@ -282,8 +282,12 @@ pub(super) fn rotate_and_keep(engine: &UserClient, key: KeyId) -> Result<Output,
     let state = KeyState::Enabled;
     let place = device_key(engine, &new_key)?;
     let details = details_with_state(&new_key, state, place.as_ref(), &[], None);
+    let effect = match new_key.attributes.has_any(Attributes::TLS_BOUND) {
+        true => "it still signs handshakes",
+        false => "it no longer signs, encrypts or wraps",
+    };
     Ok(Output::new(details, view_with_state(&new_key, state)).note(format!(
-        "The old version is id:{key}; it no longer signs, encrypts or wraps.\nIt and all \
+        "The old version is id:{key}; {effect}.\nIt and all \
          earlier versions are kept until the whole key is deleted (hsm key schedule-deletion)."
     )))
 }

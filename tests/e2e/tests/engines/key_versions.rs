@@ -148,6 +148,15 @@ fn a_rotation_without_grace_leaves_the_deletion_to_the_user() {
 }
 
 #[test]
+fn a_retained_tls_key_is_reported_to_sign_handshakes() {
+    let cluster = cluster();
+    let old = cluster.json("web", GENERATE);
+    let rotated = cluster.as_user("web", "key rotate s --keep");
+    assert_eq!(handshake(&cluster, &old), None);
+    assert!(rotated.stderr.contains("it still signs handshakes"), "{rotated:?}");
+}
+
+#[test]
 fn turning_off_a_usage_that_data_depends_on_needs_confirmation() {
     let cluster = cluster();
     for (usage, off) in
