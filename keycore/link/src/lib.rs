@@ -27,6 +27,6 @@ pub use message::{
     Answer, FrameTooLong, FromEngine, FromLink, MAX_MESSAGE, VERSION, decode, frame, frame_length,
 };
 pub use record::{
-    ArchivedRecord, CLUSTER_RECORD, Change, Changes, CommitId, GroupTag, IndexTag, Kind, Record,
-    RecordId, Revision, cluster_id,
+    ArchivedRecord, CLUSTER_RECORD, Change, Changes, CommitId, GroupTag, IndexTag, KEY_KIND, Kind,
+    Record, RecordId, Revision, cluster_id,
 };

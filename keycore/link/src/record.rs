@@ -67,6 +67,9 @@ bytes! {
 /// The record with the wrapped cluster key. Every initialized cluster has it, and it sorts first.
 pub const CLUSTER_RECORD: (Kind, RecordId) = (Kind(1), RecordId([0; 16]));
 
+/// The kind of the record with a key's secret part. Every key has one.
+pub const KEY_KIND: Kind = Kind(5);
+
 /// Returns the cluster id from the content of [`CLUSTER_RECORD`], where it follows the format
 /// byte. The id is neither encrypted nor, without the unseal secret, authenticated.
 pub fn cluster_id(content: &[u8]) -> Option<[u8; 16]> {

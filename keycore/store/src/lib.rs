@@ -33,5 +33,6 @@ pub use keycore_link::{
 pub use sharing::{CommitKey, CommitOutcome, Link, Sharing};
 pub use sqlite::{
     ApplyOutcome, MissingCommits, ReplicationState, SharedCopy, SharedStore, SqliteStore,
+    saved_copies,
 };
 pub use store::Store;

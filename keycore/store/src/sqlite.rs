@@ -25,6 +25,7 @@ use keycore_link::{
     ArchivedRecord, Change, Changes, CommitId, GroupTag, IndexTag, Kind, Record, RecordId, Revision,
 };
 
+pub use saved::saved_copies;
 pub use shared::{ApplyOutcome, MissingCommits, ReplicationState, SharedCopy, SharedStore};
 
 /// Number of commits that the change feed covers.

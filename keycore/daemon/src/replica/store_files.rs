@@ -1,5 +1,5 @@
 //! Detects that the store's files were deleted or replaced. SQLite keeps using the open files, so
-//! nothing else fails until the engines stop.
+//! nothing else fails until the engines stop. Also reports saved copies of the store.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -24,6 +24,21 @@ impl StoreFiles {
             fs::metadata(path).is_ok_and(|file| file.ino() != *inode)
         };
         self.0.first().is_some_and(is_other)
+    }
+
+    /// Returns a warning if a full copy has left the previous store behind.
+    pub(super) fn saved_warning(&self) -> Option<String> {
+        let (store, _) = self.0.first()?;
+        let saved = keycore_store::saved_copies(store).ok()?;
+        let paths: Vec<_> = saved.iter().map(|path| path.display().to_string()).collect();
+        if paths.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "this machine's previous store is saved in {}, and can reveal deleted keys: delete \
+             it, unless a key is missing (see \"Divergence\" in replication.md)",
+            paths.join(", ")
+        ))
     }
 
     /// Returns a warning if a path no longer leads to the open file.

@@ -44,6 +44,7 @@ pub(super) fn start(
         loop {
             let missing = needed.iter().find_map(|(path, access)| file_warning(path, *access));
             let warnings = [store.warning(), missing.or_else(|| unseal_source.as_ref()?.problem())];
+            let saved = store.saved_warning();
             let is_replaced = store.is_replaced();
             let Some(engine) = weak.upgrade() else { return };
             // The real store was missing at the start, and this empty one has nothing to lose.
@@ -56,6 +57,7 @@ pub(super) fn start(
             for (topic, warning) in ["store files", "needed files"].into_iter().zip(warnings) {
                 engine.set_warning(topic, warning);
             }
+            engine.set_warning("saved store", saved);
             drop(engine);
             std::thread::sleep(INTERVAL);
         }

@@ -150,7 +150,7 @@ pub(crate) struct SecretKeyPart {
 }
 
 impl Content for SecretKeyPart {
-    const KIND: Kind = Kind(5);
+    const KIND: Kind = keycore_link::KEY_KIND;
 }
 
 /// A share, indexed by the user it is shared with. It is valid only if the key's own record also

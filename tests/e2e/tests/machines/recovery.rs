@@ -85,7 +85,7 @@ fn a_machine_whose_divergence_is_undetectable_saves_its_keys() {
     second.start();
     wait::eventually("the machine copies all records", || second.signs(newest));
     assert!(!second.signs(own));
-    wait::eventually("it warns", || second.log("engine").contains("store.db.saved-"));
+    wait::eventually("it warns", || second.hsm("cluster info").stdout.contains("store.db.saved-"));
 
     second.stop();
     for file in std::fs::read_dir(second.path("state")).unwrap().flatten() {
@@ -98,6 +98,28 @@ fn a_machine_whose_divergence_is_undetectable_saves_its_keys() {
     }
     second.start_engines();
     wait::eventually("the saved copy has the key", || second.signs(own));
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn a_machine_that_loses_no_key_by_a_full_copy_keeps_no_saved_store() {
+    let mut etcd = Etcd::start(&[]);
+    let [first, mut second] = Node::cluster(&etcd);
+    let common = first.generate();
+    wait::eventually("both machines have the key", || second.signs(common));
+    second.stop();
+    let newest = [(); 3].map(|()| first.generate())[2];
+    etcd.restore(None);
+    first.await_status("has lost this cluster");
+    first.retry_store("accept");
+    first.retry_store("publish");
+    let copies = |node: &Node| node.log("engine").matches("copy is complete").count();
+    let before = copies(&second);
+    second.start();
+    wait::eventually("all records are copied", || copies(&second) > before && second.signs(newest));
+    let files = std::fs::read_dir(second.path("state")).unwrap();
+    let names: Vec<_> = files.map(|file| file.unwrap().file_name()).collect();
+    assert!(!names.iter().any(|name| name.to_string_lossy().contains("saved")), "{names:?}");
 }
 
 #[test]

@@ -5,8 +5,8 @@ use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 use keycore_link::{
-    Answer, ArchivedRecord, CLUSTER_RECORD, Commit, CommitId, Content, FromEngine, Revision,
-    cluster_id,
+    Answer, ArchivedRecord, CLUSTER_RECORD, Commit, CommitId, Content, FromEngine, KEY_KIND,
+    Revision, cluster_id,
 };
 use keycore_store::{CommitKey, StoreError};
 use keycore_sync::lock;
@@ -74,7 +74,7 @@ impl Copier {
         // A copy that lags this far can't be told from one that has diverged, and has keys that no
         // other machine has.
         let saved = match purpose {
-            Purpose::CatchUp(revision) => Some(self.copy.save(revision)?),
+            Purpose::CatchUp(revision) => self.copy.save(revision)?,
             Purpose::Requested => None,
         };
         let submitted =
@@ -99,12 +99,11 @@ impl Copier {
                     return Err(refused("the shared store sent older records than this machine's"));
                 }
                 self.copy.end_replacement(&last)?;
-                if let Some(saved) = saved.filter(|saved| saved.exists()) {
-                    tracing::warn!(
-                        file = %saved.display(),
-                        "this machine's previous records were saved; delete the file unless a key \
-                         is missing"
-                    );
+                // An erasure has deleted the file. If it stays, the engines warn of it.
+                if let Some(saved) = saved.filter(|saved| saved.exists())
+                    && let Err(error) = self.copy.remove_if_redundant(&saved, KEY_KIND)
+                {
+                    tracing::warn!(file = %saved.display(), %error, "keeping the saved store");
                 }
                 return Ok(count);
             }

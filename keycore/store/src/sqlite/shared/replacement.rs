@@ -1,8 +1,8 @@
 //! Replacing the local copy with all records of the shared store.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use keycore_link::{ArchivedRecord, Commit, CommitId, Content, Revision};
+use keycore_link::{ArchivedRecord, Commit, CommitId, Content, Kind, Revision};
 use rusqlite::{Connection, TransactionBehavior};
 
 use crate::authentication::{Authenticator, Checksum, digest};
@@ -29,15 +29,24 @@ pub(super) struct Replacement {
 }
 
 impl SharedCopy {
-    /// Saves the store, which ends at `revision`, in a file beside it. Returns the file's path. An
-    /// erasure deletes the file.
+    /// Saves the store, which ends at `revision`, in a file beside it. Returns the file's path, or
+    /// `None` if too many are saved already. An erasure deletes the file.
     ///
     /// # Errors
     ///
     /// [`StoreError::SavedCopy`] if the file can't be written.
-    pub fn save(&mut self, revision: Revision) -> Result<PathBuf, StoreError> {
+    pub fn save(&mut self, revision: Revision) -> Result<Option<PathBuf>, StoreError> {
         saved::save(&self.store.db, &self.store.path, revision)
             .map_err(|error| self.fail(Error::SavedCopy(error)))
+    }
+
+    /// Deletes the file `saved`, unless it has a record of this kind that the store now lacks.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError`] if either can't be read, or the file can't be deleted.
+    pub fn remove_if_redundant(&mut self, saved: &Path, kind: Kind) -> Result<(), StoreError> {
+        saved::remove_if_redundant(&self.store.db, saved, kind).map_err(|error| self.fail(error))
     }
 
     /// Begins to replace all records with those of the shared store. Readers see the old records

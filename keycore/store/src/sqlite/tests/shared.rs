@@ -327,7 +327,7 @@ fn a_saved_copy_keeps_the_records_until_an_erasure() {
     cluster.create_records(1..=3);
     let mut copy = cluster.copy(0);
     let records = copy.records(None, 99).unwrap();
-    let saved = copy.save(Revision(3)).unwrap();
+    let saved = copy.save(Revision(3)).unwrap().unwrap();
     cluster.store(0).commit(Revision(3), &[delete(1, 1)]).unwrap();
 
     let recovered = StoreFile::new();
@@ -339,6 +339,17 @@ fn a_saved_copy_keeps_the_records_until_an_erasure() {
 
     cluster.store(0).erase().unwrap();
     assert!(!saved.exists());
+}
+
+#[test]
+fn at_most_three_copies_are_saved() {
+    let cluster = Cluster::new();
+    let mut copy = cluster.copy(0);
+    for n in 1..=4 {
+        cluster.create_records(n..=n);
+        assert_eq!(copy.save(Revision(n.into())).unwrap().is_some(), n <= 3);
+    }
+    assert_eq!(saved_copies(&cluster.files[0].path()).unwrap().len(), 3);
 }
 
 #[test]
