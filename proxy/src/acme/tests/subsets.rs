@@ -71,7 +71,7 @@ async fn names_are_dropped_at_once_if_the_ca_has_revoked_the_certificate() {
         (20, [-2, -1], "ac"),
         // The regular window, which has ended, and an early one that has not.
         (20, [-11 * 24, -9 * 24], "abc"),
-        (80, [-1, 24], "abc"),
+        (80, [-9 * 24, 1], "abc"),
     ] {
         let mut site = Site::new("b").await;
         site.ca().window = Some(window);
