@@ -109,8 +109,8 @@ pub(crate) struct WrapUnseal {
     /// The device
     name: DeviceName,
 
-    /// An RSA key that may decrypt but not sign, as a PKCS#11 URI, or a symmetric KMS key
-    /// [default: a key that the link creates in the device]
+    /// The PKCS#11 URI of an AES key or of an RSA key that may decrypt but not sign, or a symmetric
+    /// KMS key [default: a key that the link creates in the device]
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
 

@@ -28,9 +28,10 @@ mod verify;
 
 use report::{KeyReport, Rate, Report, SchemeReport};
 
-/// The temporary keys. Larger RSA keys take minutes to generate on small devices.
+/// The temporary keys. The first that works is measured, so the default of sites leads. Larger RSA
+/// keys take minutes to generate on small devices.
 const ALGORITHMS: [KeyAlgorithm; 4] =
-    [KeyAlgorithm::P256, KeyAlgorithm::Rsa2048, KeyAlgorithm::P384, KeyAlgorithm::P521];
+    [KeyAlgorithm::P384, KeyAlgorithm::P256, KeyAlgorithm::Rsa2048, KeyAlgorithm::P521];
 
 /// The size limit of a list of keys in bytes.
 const MAX_KEY_LIST: usize = 64 << 20;

@@ -71,8 +71,8 @@ enum Command {
         /// The cluster's id, as `hsm cluster info` shows it.
         #[arg(long, value_name = "ID")]
         cluster: ClusterId,
-        /// An RSA key that may decrypt but not sign, or a symmetric KMS key. By default, the link
-        /// finds or generates the key hsm-unseal.
+        /// An AES key, an RSA key that may decrypt but not sign, or a symmetric KMS key. By
+        /// default, the link finds or generates the strongest that the device offers.
         #[arg(long, value_name = "KEY")]
         key: Option<String>,
     },

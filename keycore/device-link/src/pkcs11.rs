@@ -17,6 +17,7 @@ use crate::failure::{Fault, printable};
 use crate::protocol::{KeyDescription, Settings, SignRequest, Wrapped};
 use crate::uri::TokenUri;
 
+mod aes_wrapping;
 mod error;
 mod generation;
 mod login;
@@ -25,6 +26,7 @@ mod raw;
 mod signing;
 mod slots;
 mod tpm_store;
+mod unseal_key;
 mod wrapping;
 
 use error::device_fault;
@@ -66,6 +68,7 @@ impl Token {
             has_random: session.generate_random_slice(&mut [0]).is_ok(),
             is_logged_in: login::is_logged_in(&session).unwrap_or(false),
             is_tpm: uri.module.is_tpm(),
+            context: library.context.clone(),
             token,
             login,
             path,
@@ -158,6 +161,7 @@ impl Drop for Library {
 
 /// The state that the sessions share. It lasts for one login, so no handle outlives that.
 struct TokenState {
+    context: Pkcs11,
     token: Candidate,
     login: Login,
     /// Whether the token generated random bytes at the start.
@@ -198,7 +202,7 @@ impl Session for TokenSession {
     }
 
     fn describe(&mut self, key: &str) -> Result<KeyDescription, Fault> {
-        objects::describe_signing_key(self, key).and_then(wrapping::refuse_unseal_key)
+        objects::describe_signing_key(self, key).and_then(unseal_key::refuse_adoption)
     }
 
     fn destroy(&mut self, key: &KeyReference) -> Result<(), Fault> {
@@ -219,7 +223,7 @@ impl Session for TokenSession {
     }
 
     fn create_wrapping_key(&mut self, label: &str) -> Result<String, Fault> {
-        generation::generate_wrapping_key(self, label)
+        unseal_key::ensure(self, label)
     }
 
     fn wrap(&mut self, key: &str, _context: &str, secret: &[u8]) -> Result<Wrapped, Fault> {

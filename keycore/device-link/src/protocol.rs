@@ -119,6 +119,7 @@ pub(crate) struct Wrapped {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum WrapMethod {
+    AesCbc,
     RsaOaepSha256,
     RsaOaepSha1,
     AwsKms,

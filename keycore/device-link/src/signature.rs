@@ -37,6 +37,15 @@ impl KeyType {
             Fault::refused(format!("device keys are RSA, P-256, P-384 or P-521, not {algorithm}"))
         })
     }
+
+    /// Returns the size of the modulus or of the curve's field.
+    pub(crate) fn bits(self) -> usize {
+        match self {
+            Self::Rsa { bits } => bits,
+            Self::Ec(Curve { algorithm: KeyAlgorithm::P521, .. }) => 521,
+            Self::Ec(curve) => 8 * curve.len,
+        }
+    }
 }
 
 pub(crate) struct Curve {

@@ -11,7 +11,7 @@ pub(super) fn verify(
     message: &[u8],
     signature: &[u8],
 ) -> Result<(), Failure> {
-    const PSS_ADVICE: &str = "; some devices use a longer PSS salt than TLS allows: use P-256";
+    const PSS_ADVICE: &str = "; some devices use a longer PSS salt than TLS allows: use ECDSA";
     let (algorithm, advice): (&'static dyn VerificationAlgorithm, _) = match scheme {
         SignatureScheme::EcdsaP256Sha256 => (&signature::ECDSA_P256_SHA256_ASN1, ""),
         SignatureScheme::EcdsaP384Sha384 => (&signature::ECDSA_P384_SHA384_ASN1, ""),

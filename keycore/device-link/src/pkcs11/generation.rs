@@ -10,13 +10,12 @@ use keycore_link::device::{KeyReference, is_temporary_label};
 use keycore_sync::lock;
 use keycore_wire::KeyAlgorithm;
 
-use super::error::fault;
+use super::TokenSession;
+use super::error::{describe, fault, is_session_lost};
 use super::objects::{self, ID_LEN, search};
-use super::{TokenSession, wrapping};
 use crate::failure::Fault;
 use crate::protocol::KeyDescription;
 use crate::signature::KeyType;
-use crate::uri::key_uri;
 
 /// How long to wait for a new key to show up in searches, as in a cluster of HSMs.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,6 +23,9 @@ const VISIBILITY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The most searches for a key that is being destroyed. Each returns a few of its duplicates.
 const MAX_DESTROY_ROUNDS: usize = 4;
+
+/// A token that lists a smaller maximum for its keys counts in bytes, or does not know.
+const MIN_PLAUSIBLE_BITS: usize = 256;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Purpose {
@@ -50,12 +52,13 @@ pub(super) fn generate_signing_key(
     Ok(description)
 }
 
-/// Returns the key's URI.
-pub(super) fn generate_wrapping_key(session: &TokenSession, label: &str) -> Result<String, Fault> {
-    let key = KeyReference { id: wrapping::key_id(label), label: label.to_owned() };
-    // The only size that every TPM supports.
-    find_or_generate(session, &key, KeyType::Rsa { bits: 2048 }, Purpose::Decrypt)?;
-    Ok(key_uri(&key))
+/// Finds or generates an RSA key that only decrypts.
+pub(super) fn ensure_decryption_key(
+    session: &TokenSession,
+    key: &KeyReference,
+    bits: usize,
+) -> Result<(), Fault> {
+    find_or_generate(session, key, KeyType::Rsa { bits }, Purpose::Decrypt).map(drop)
 }
 
 /// Destroys a generated key, or a temporary key of which only the label is known.
@@ -203,7 +206,30 @@ fn find_or_generate(
         Err(error) if is_about_template(&error) => generate(&public, &private)?,
         other => other,
     }
-    .map_err(fault)
+    .map_err(|error| generation_fault(session, &mechanism, key_type, error))
+}
+
+/// Tells a size that the token lacks from a failure, because callers try a weaker key only in the
+/// first case. tpm2-pkcs11 returns a general error for both.
+fn generation_fault(
+    session: &TokenSession,
+    mechanism: &Mechanism,
+    key_type: KeyType,
+    error: Error,
+) -> Fault {
+    if !is_session_lost(&error)
+        && let state = &session.state
+        && let Ok(info) =
+            state.context.get_mechanism_info(state.token.slot, mechanism.mechanism_type())
+        && (MIN_PLAUSIBLE_BITS..key_type.bits()).contains(&info.max_key_size())
+    {
+        return Fault::refused(format!(
+            "the device's keys of this kind have at most {} bits ({})",
+            info.max_key_size(),
+            describe(&error)
+        ));
+    }
+    fault(error)
 }
 
 /// Returns the key that a failed call has generated nevertheless, or destroys it if it is

@@ -38,7 +38,7 @@ pub(super) fn describe_signing_key(
     session: &TokenSession,
     uri: &str,
 ) -> Result<KeyDescription, Fault> {
-    let object = find_by_uri(session, uri)?;
+    let object = find_by_uri(session, ObjectClass::PRIVATE_KEY, uri)?;
     if flag(session, object, AttributeType::Sign)? == Some(false) {
         return Err(Fault::refused(
             "the key may not sign (CKA_SIGN is false); a key that unseals can't be adopted",
@@ -71,12 +71,15 @@ pub(super) fn describe(
     Ok(KeyDescription { spki: public_key(session, object, &key)?, key, extractable })
 }
 
-pub(super) fn find_by_uri(session: &TokenSession, uri: &str) -> Result<ObjectHandle, Fault> {
+pub(super) fn find_by_uri(
+    session: &TokenSession,
+    class: ObjectClass,
+    uri: &str,
+) -> Result<ObjectHandle, Fault> {
     let uri = uri.parse::<KeyUri>().map_err(|error| Fault::refused(error.to_string()))?;
     if !uri.token.matches(&session.state.token.attributes) {
         return Err(Failure::NotFound("the key's URI names another token".into()).into());
     }
-    let class = ObjectClass::PRIVATE_KEY;
     let mut found = search(session, class, uri.id.as_deref(), uri.label.as_deref())?;
     if let (true, Some(id), Some(label)) = (found.is_empty(), uri.id, uri.label) {
         found = with_assigned_id(session, class, &KeyReference { id, label })?;

@@ -1,25 +1,51 @@
-//! Wraps secrets with RSA-OAEP, the only suitable mechanism that TPMs and HSMs have in common.
-//! Tokens rarely support OAEP labels, so the caller has to bind the context itself.
+//! Wraps secrets with an AES key, or with RSA-OAEP, which TPMs and HSMs have in common. Tokens
+//! rarely support OAEP labels, so the caller has to bind the context itself.
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
-use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::rsa::{
     OAEP_SHA1_MGF1SHA1, OAEP_SHA256_MGF1SHA256, OaepPublicEncryptingKey, PublicEncryptingKey,
 };
 use cryptoki::mechanism::rsa::{PkcsMgfType, PkcsOaepParams, PkcsOaepSource};
 use cryptoki::mechanism::{Mechanism, MechanismType};
-use cryptoki::object::{AttributeType, ObjectHandle};
-use keycore_link::device::KeyReference;
+use cryptoki::object::{AttributeType, ObjectClass, ObjectHandle};
 
 use super::error::{describe, device_fault, is_session_lost};
-use super::{TokenSession, objects};
+use super::{TokenSession, aes_wrapping, objects, unseal_key};
 use crate::failure::Fault;
-use crate::protocol::{KeyDescription, UNSEAL_KEY_LABEL, WrapMethod, Wrapped};
+use crate::protocol::{WrapMethod, Wrapped};
 
 pub(super) fn wrap(session: &TokenSession, uri: &str, secret: &[u8]) -> Result<Wrapped, Fault> {
-    let object = objects::find_by_uri(session, uri)?;
+    match objects::find_by_uri(session, ObjectClass::PRIVATE_KEY, uri) {
+        Ok(object) => wrap_with_rsa(session, object, secret),
+        Err(missing @ Fault::KeyNotVisible(_)) => {
+            match objects::find_by_uri(session, ObjectClass::SECRET_KEY, uri) {
+                Ok(object) => aes_wrapping::wrap(session, object, secret),
+                // The token may not know secret keys.
+                Err(Fault::Request(_)) => Err(missing),
+                Err(fault) => Err(fault),
+            }
+        }
+        Err(fault) => Err(fault),
+    }
+}
+
+pub(super) fn unwrap(
+    session: &TokenSession,
+    uri: &str,
+    wrapped: &Wrapped,
+) -> Result<Vec<u8>, Fault> {
+    let is_aes = wrapped.method == WrapMethod::AesCbc;
+    let class = if is_aes { ObjectClass::SECRET_KEY } else { ObjectClass::PRIVATE_KEY };
+    decrypt(session, objects::find_by_uri(session, class, uri)?, wrapped)
+}
+
+fn wrap_with_rsa(
+    session: &TokenSession,
+    object: ObjectHandle,
+    secret: &[u8],
+) -> Result<Wrapped, Fault> {
     let reference = objects::reference(session, object)?;
-    if !is_unseal_key(&reference)
+    if !unseal_key::is_own(&reference)
         && objects::flag(session, object, AttributeType::Sign)? != Some(false)
     {
         return Err(Fault::refused(
@@ -48,34 +74,9 @@ pub(super) fn wrap(session: &TokenSession, uri: &str, secret: &[u8]) -> Result<W
     }
 }
 
-pub(super) fn unwrap(
-    session: &TokenSession,
-    uri: &str,
-    wrapped: &Wrapped,
-) -> Result<Vec<u8>, Fault> {
-    decrypt(session, objects::find_by_uri(session, uri)?, wrapped)
-}
-
-/// Keeps the link's own unseal key from being adopted, even if the token lets it sign.
-pub(super) fn refuse_unseal_key(found: KeyDescription) -> Result<KeyDescription, Fault> {
-    if is_unseal_key(&found.key) {
-        return Err(Fault::refused("a key that unseals can't be adopted"));
-    }
-    Ok(found)
-}
-
-/// Returns the `CKA_ID` of a generated wrapping key. Every machine derives the same one.
-pub(super) fn key_id(label: &str) -> Vec<u8> {
-    digest(&SHA256, label.as_bytes()).as_ref()[..objects::ID_LEN].to_vec()
-}
-
-/// NetHSM lets every RSA key sign, and replaces its label, so only the id tells the purpose.
-fn is_unseal_key(key: &KeyReference) -> bool {
-    key.id == key_id(UNSEAL_KEY_LABEL)
-}
-
 fn decrypt(session: &TokenSession, key: ObjectHandle, wrapped: &Wrapped) -> Result<Vec<u8>, Fault> {
     let (hash, mask) = match wrapped.method {
+        WrapMethod::AesCbc => return aes_wrapping::unwrap(session, key, &wrapped.ciphertext),
         WrapMethod::RsaOaepSha256 => (MechanismType::SHA256, PkcsMgfType::MGF1_SHA256),
         WrapMethod::RsaOaepSha1 => (MechanismType::SHA1, PkcsMgfType::MGF1_SHA1),
         WrapMethod::AwsKms => return Err(Fault::refused("the secret was wrapped by AWS KMS")),

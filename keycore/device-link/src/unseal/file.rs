@@ -210,6 +210,7 @@ mod tests {
     #[test]
     fn each_wrap_method_keeps_its_name() {
         for (name, expected) in [
+            ("aes-cbc", WrapMethod::AesCbc),
             ("rsa-oaep-sha256", WrapMethod::RsaOaepSha256),
             ("rsa-oaep-sha1", WrapMethod::RsaOaepSha1),
             ("aws-kms", WrapMethod::AwsKms),

@@ -120,7 +120,7 @@ fn a_long_pss_salt_makes_a_key_unusable_for_tls() {
     );
     let key = &report["keys"][0];
     assert_eq!(key["tls"], false);
-    assert!(key["schemes"][0]["error"].as_str().unwrap().contains("use P-256"), "{key}");
+    assert!(key["schemes"][0]["error"].as_str().unwrap().contains("use ECDSA"), "{key}");
 }
 
 #[test]

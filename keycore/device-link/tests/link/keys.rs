@@ -207,6 +207,19 @@ fn a_key_that_was_created_after_the_library_started_is_found() {
 
 #[test]
 #[ignore = "needs softhsm"]
+fn a_general_error_is_a_refusal_only_if_the_token_lists_no_such_size() {
+    let mut setup = Setup::start("", "");
+    setup.engine.await_ready();
+    let fail = format!("C_GenerateKeyPair fail {}", ck::CKR_GENERAL_ERROR);
+    for (max_size, is_refusal) in [(256, true), (384, false), (66, false)] {
+        setup.device.faults(&format!("{fail}\nC_GetMechanismInfo max-size {max_size}"));
+        let answer = setup.engine.call(Request::Generate { key: reference(1), algorithm: P384 });
+        assert_eq!(matches!(answer.unwrap_err(), Failure::Refused(_)), is_refusal, "{max_size}");
+    }
+}
+
+#[test]
+#[ignore = "needs softhsm"]
 fn keys_are_generated_one_at_a_time_while_signing_continues() {
     let mut setup = Setup::start("", "");
     let key = setup.engine.generate(1, P256);

@@ -100,7 +100,10 @@ fn concurrent_commands_create_one_token_and_one_unseal_key() {
             let codes = programs.map(|mut program| program.wait(wait::DEFAULT_TIMEOUT));
             assert_eq!(codes, [Some(0); 2], "{name}");
         }
-        assert_eq!(run_tool(&device, "--list-objects").matches("Private Key Object").count(), 1);
+        let objects = run_tool(&device, "--list-objects");
+        let keys =
+            ["Private Key Object", "Secret Key Object"].map(|it| objects.matches(it).count());
+        assert_eq!(keys[0] + keys[1], 1, "{objects}");
     }
 }
 

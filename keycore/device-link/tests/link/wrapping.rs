@@ -4,10 +4,12 @@ use std::fs::{self, File};
 use std::path::Path;
 
 use hsm_e2e::KmsDevice;
+use hsm_hosts::CommandOutput;
 use hsm_hosts::device::{DeviceLink, TestDevice};
 use keycore_wire::KeyAlgorithm::Rsa2048;
 
 use crate::fixture::{ck, connect, refusal};
+use crate::keys::tool;
 
 /// `keys` are the names of the default unseal key, and of the signing key with the reference 1.
 fn wraps_only_with_a_key_that_cannot_sign(
@@ -37,29 +39,97 @@ fn wraps_only_with_a_key_that_cannot_sign(
     assert!(refused.stdout.is_empty());
 }
 
-fn with_token(device: &TestDevice, method: &str) {
-    let keys = ["pkcs11:object=hsm-unseal", "pkcs11:object=key-1"];
+fn with_rsa(device: &TestDevice, bits: u16, method: &str) {
+    let keys = [&format!("pkcs11:object=hsm-unseal-rsa{bits}"), "pkcs11:object=key-1"];
     wraps_only_with_a_key_that_cannot_sign(&device.path(""), &device.settings(), keys, method);
 }
 
+fn run_link(device: &TestDevice, name: &str, arguments: &[&str]) -> CommandOutput {
+    let directory = device.path("");
+    let config = DeviceLink::configure(&directory, "main", &directory, &device.settings());
+    fs::write(device.path("secret"), "6869\n").unwrap();
+    let mut command = DeviceLink::command(name, &config);
+    command.args(arguments).stdin(File::open(device.path("secret")).unwrap());
+    let output = command.output().unwrap();
+    let [stdout, stderr] = [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
+    CommandOutput { code: output.status.code(), stdout, stderr }
+}
+
+fn wrap(device: &TestDevice) -> CommandOutput {
+    run_link(device, "wrap-unseal", &["--cluster", &"ab".repeat(16)])
+}
+
+fn open(device: &TestDevice, file: &str) -> CommandOutput {
+    fs::write(device.path("main.unseal"), file).unwrap();
+    run_link(device, "unwrap-unseal", &[])
+}
+
+fn without_aes() -> String {
+    format!("C_GenerateKey fail {}", ck::CKR_MECHANISM_INVALID)
+}
+
 #[test]
-#[ignore = "needs softhsm"]
-fn softhsm_wraps_with_sha1() {
-    with_token(&TestDevice::softhsm(), "rsa-oaep-sha1");
+#[ignore = "needs softhsm, opensc"]
+fn an_aes_key_is_added_beside_an_old_key_whose_files_still_open() {
+    let device = TestDevice::test_token();
+    let no_large_rsa = format!("C_GenerateKeyPair fail {} key=rsa", ck::CKR_KEY_SIZE_RANGE);
+    device.faults(&format!("{}\n{no_large_rsa}", without_aes()));
+    let old = wrap(&device).success();
+    assert!(old.contains("object=hsm-unseal;") && old.contains("rsa-oaep-sha1"), "{old}");
+
+    device.faults("");
+    let new = wrap(&device).success();
+    assert!(new.contains("object=hsm-unseal-aes;") && new.contains("aes-cbc"), "{new}");
+    for file in [&old, &new, &wrap(&device).success()] {
+        assert_eq!(open(&device, file).success(), "hi\n");
+    }
+    let keys = tool(&device, "--list-objects --type secrkey");
+    assert_eq!(keys.matches("AES length 32").count(), 1, "{keys}");
+    assert!(keys.contains("encrypt, decrypt\n") && keys.contains("never extractable"), "{keys}");
+
+    // The token itself can't tell that this is another key.
+    tool(&device, "--delete-object --type secrkey --label hsm-unseal-aes");
+    wrap(&device).success();
+    assert!(open(&device, &new).stderr.contains("does not decrypt the unseal file"));
+}
+
+#[test]
+#[ignore = "needs softhsm, opensc"]
+fn a_failing_device_gets_no_weaker_key() {
+    let device = TestDevice::test_token();
+    let failure = ck::CKR_DEVICE_ERROR;
+    for rules in [
+        format!("C_GenerateKey fail {failure} once"),
+        format!("{}\nC_GenerateKeyPair fail {failure} once", without_aes()),
+    ] {
+        device.faults(&rules);
+        assert!(wrap(&device).stderr.contains("CKR_DEVICE_ERROR"), "{rules}");
+        assert_eq!(tool(&device, "--list-objects"), "");
+    }
+}
+
+#[test]
+#[ignore = "needs softhsm, opensc"]
+fn an_aes_key_that_the_token_does_not_let_decrypt_is_destroyed() {
+    let device = TestDevice::test_token();
+    device.faults(&format!("C_DecryptInit fail {} key=aes", ck::CKR_FUNCTION_REJECTED));
+    assert!(wrap(&device).success().contains("hsm-unseal-rsa4096"));
+    assert_eq!(tool(&device, "--list-objects --type secrkey"), "");
 }
 
 #[test]
 #[ignore = "needs softhsm"]
 fn a_token_whose_rsa_keys_all_sign_wraps_with_the_links_own_key() {
     let device = TestDevice::test_token();
-    device.faults(&format!("C_GetAttributeValue claim {} 1", ck::CKA_SIGN));
-    with_token(&device, "rsa-oaep-sha1");
+    device.faults(&format!("{}\nC_GetAttributeValue claim {} 1", without_aes(), ck::CKA_SIGN));
+    with_rsa(&device, 4096, "rsa-oaep-sha1");
 }
 
+/// tpm2-pkcs11 lacks `C_GenerateKey`, and swtpm RSA-4096.
 #[test]
 #[ignore = "needs swtpm, opensc"]
-fn a_tpm_wraps_with_sha256() {
-    with_token(&TestDevice::tpm(), "rsa-oaep-sha256");
+fn a_tpm_wraps_with_its_largest_rsa_key() {
+    with_rsa(&TestDevice::tpm(), 3072, "rsa-oaep-sha256");
 }
 
 #[test]

@@ -94,16 +94,16 @@ fn a_device_unseals_each_new_replica_and_the_link_keeps_no_secret() {
 
     wrap(&link, &"0".repeat(32), SECRET, &[]).unwrap();
     await_replicas(&engines, "sealed", "is for cluster 0000");
-    assert_eq!(device.calls("C_GenerateKeyPair"), 1);
+    assert_eq!(device.calls("C_GenerateKey"), 1);
     wrap(&link, &cluster, &SECRET.replace('5', "6"), &[]).unwrap();
     await_replicas(&engines, "sealed", "does not open the cluster");
     wrap(&link, &cluster, SECRET, &[]).unwrap();
     await_replicas(&engines, "active", "[]");
-    assert_eq!(device.calls("C_GenerateKeyPair"), 1);
+    assert_eq!(device.calls("C_GenerateKey"), 1);
 
-    let adopt = "device adopt main pkcs11:object=hsm-unseal --owner web --usage sign";
+    let adopt = "device adopt main pkcs11:object=hsm-unseal-aes --owner web --usage sign";
     let adopted = engines.as_user("alice", adopt);
-    assert!(adopted.code == Some(1) && adopted.stderr.contains("unseal"), "{adopted:?}");
+    assert!(adopted.code == Some(1) && adopted.stderr.contains("no private key"), "{adopted:?}");
 
     // A replica that starts while the device is failing is unsealed once it works again.
     device.faults("C_DecryptInit fail 0x68");

@@ -28,6 +28,7 @@
  *   C_GetTokenInfo flags BITS       add these flags
  *   C_GetTokenInfo serial N         report this serial number
  *   C_GetTokenInfo blank-clock      announce a clock, and leave its time blank
+ *   C_GetMechanismInfo max-size N   report this maximum key size for every mechanism
  *   C_OpenSession limit N CODE      count sessions in `sessions/`, where a crash leaves them
  *   C_OpenSession read-write        refuse read-only sessions
  *   C_Login already                 log in, but return CKR_USER_ALREADY_LOGGED_IN
@@ -346,6 +347,15 @@ static CK_RV get_mechanism_list(CK_SLOT_ID slot, CK_MECHANISM_TYPE_PTR list, CK_
     return real.C_GetMechanismList(slot, list, count);
 }
 
+static CK_RV get_mechanism_info(CK_SLOT_ID slot, CK_MECHANISM_TYPE type,
+                                CK_MECHANISM_INFO_PTR info) {
+    struct rule rule;
+    ENTER("C_GetMechanismInfo");
+    code = real.C_GetMechanismInfo(slot, type, info);
+    if (find(&faults, name, "max-size", NULL, &rule)) info->ulMaxKeySize = rule.a;
+    return code;
+}
+
 static CK_RV open_session(CK_SLOT_ID slot, CK_FLAGS flags, CK_VOID_PTR application,
                           CK_NOTIFY notify, CK_SESSION_HANDLE_PTR session) {
     struct rule rule;
@@ -494,6 +504,12 @@ static CK_RV generate_key_pair(CK_SESSION_HANDLE session, CK_MECHANISM_PTR mecha
     return leave(&faults, name, code);
 }
 
+static CK_RV generate_key(CK_SESSION_HANDLE session, CK_MECHANISM_PTR mechanism,
+                          CK_ATTRIBUTE_PTR template, CK_ULONG count, CK_OBJECT_HANDLE_PTR key) {
+    ENTER("C_GenerateKey");
+    return real.C_GenerateKey(session, mechanism, template, count, key);
+}
+
 static CK_OBJECT_HANDLE other_key(CK_SESSION_HANDLE session, CK_OBJECT_HANDLE key) {
     CK_OBJECT_CLASS class = CKO_PRIVATE_KEY;
     CK_ATTRIBUTE template = {CKA_CLASS, &class, sizeof class};
@@ -569,6 +585,7 @@ CK_RV C_GetFunctionList(CK_FUNCTION_LIST_PTR_PTR list) {
     wrapper.C_GetSlotList = get_slot_list;
     wrapper.C_GetTokenInfo = get_token_info;
     wrapper.C_GetMechanismList = get_mechanism_list;
+    wrapper.C_GetMechanismInfo = get_mechanism_info;
     wrapper.C_OpenSession = open_session;
     wrapper.C_CloseSession = close_session;
     wrapper.C_Login = login;
@@ -579,6 +596,7 @@ CK_RV C_GetFunctionList(CK_FUNCTION_LIST_PTR_PTR list) {
     wrapper.C_DestroyObject = destroy_object;
     wrapper.C_SetAttributeValue = set_attribute_value;
     wrapper.C_GetAttributeValue = get_attribute_value;
+    wrapper.C_GenerateKey = generate_key;
     wrapper.C_GenerateKeyPair = generate_key_pair;
     wrapper.C_SignInit = sign_init;
     wrapper.C_Sign = sign;

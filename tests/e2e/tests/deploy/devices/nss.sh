@@ -22,4 +22,5 @@ generate() {
     echo "pkcs11:id=$(tool -K | awk '/\(orphan\)/ { print $(NF - 1) }' | sed 's/../%&/g')"
 }
 
-count() { tool -K | grep -c '^<'; }
+# certutil does not list the unseal key, which is AES.
+count() { echo $(($(tool -K | grep -c '^<') + 1)); }

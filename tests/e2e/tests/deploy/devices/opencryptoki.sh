@@ -38,4 +38,4 @@ END
     echo 'pkcs11:object=shop'
 }
 
-count() { tool --login --pin 271828 --list-objects --type privkey | grep -c '^Private Key'; }
+count() { tool --login --pin 271828 --list-objects | grep -cE '^(Private|Secret) Key'; }

@@ -16,4 +16,4 @@ generate() {
     echo 'pkcs11:object=shop'
 }
 
-count() { tool --list-objects --type privkey | grep -c '^Private Key'; }
+count() { tool --list-objects | grep -cE '^(Private|Secret) Key'; }
