@@ -192,14 +192,25 @@ pub(super) fn valid_for(days: u32) -> Result<Validity, hsm_certs::Error> {
     Ok(Validity::starting(OffsetDateTime::now_utc(), Days::new(days)?))
 }
 
-/// Finds the user's key with this name, or generates a P-256 key.
+/// Finds the user's key with this name, or generates one: P-384, or P-256 if a device lacks that.
 pub(super) fn ensure_key<'a>(
     session: &'a Session,
     name: &str,
     usage: Attributes,
     report: &Report,
 ) -> Result<RemoteKey<'a>, CliError> {
-    ensure_key_of(KeyAlgorithm::P256, session, name, usage, report)
+    match ensure_key_of(hsm_certs::DEFAULT_KEY_ALGORITHM, session, name, usage, report) {
+        Err(CliError::Engine(refusal)) if hsm_certs::is_key_type_refused(&refusal) => {
+            let algorithm = hsm_certs::FALLBACK_KEY_ALGORITHM;
+            let key = ensure_key_of(algorithm, session, name, usage, report)?;
+            report.warn(format_args!(
+                "key {} is P-256, which is no longer recommended, because P-384 failed: {refusal}",
+                key.info().label
+            ));
+            Ok(key)
+        }
+        outcome => outcome,
+    }
 }
 
 /// Like [`ensure_key`], with another algorithm for a new key.

@@ -12,7 +12,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use keycore_client::blocking::Client;
 use keycore_wire::{
     Attribute, Attributes, GenerateKey, KeyAlgorithm, KeyInfo, KeyLabel, KeySelector, KeyTemplate,
-    RefusalCode,
 };
 use kube::Api;
 use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, PostParams, TypeMeta};
@@ -269,18 +268,13 @@ fn generate(
     template: KeyTemplate,
     requested: Option<KeyAlgorithm>,
 ) -> Result<KeyInfo, CertificateError> {
-    let algorithm = requested.unwrap_or(KeyAlgorithm::P384);
+    let algorithm = requested.unwrap_or(hsm_certs::DEFAULT_KEY_ALGORITHM);
     let request = GenerateKey { idempotency_key: idempotency_key()?, algorithm, template };
     let generated = client.borrow_mut().call(&request);
     match generated {
-        // tpm2-pkcs11 reports a curve that its TPM lacks as a failure of the device.
-        Err(keycore_client::Error::Refused(refusal))
-            if requested.is_none()
-                && (refusal.code == RefusalCode::MechanismNotOffered
-                    || refusal.is_device_unavailable()) =>
-        {
+        Err(refusal) if requested.is_none() && hsm_certs::is_key_type_refused(&refusal) => {
             tracing::warn!(%refusal, "generating a P-256 key, which is no longer recommended");
-            generate(client, request.template, Some(KeyAlgorithm::P256))
+            generate(client, request.template, Some(hsm_certs::FALLBACK_KEY_ALGORITHM))
         }
         generated => Ok(generated?),
     }

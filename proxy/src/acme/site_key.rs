@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hsm_certs::{DEFAULT_KEY_ALGORITHM, FALLBACK_KEY_ALGORITHM};
 use keycore_wire::{Attribute, KeyAlgorithm, KeyInfo, KeyLabel, PublicKeyReply};
 
 use super::error::AcmeError;
@@ -12,11 +13,6 @@ use crate::signing::CertificateKeys;
 use crate::signing::engine_keys::algorithm::from_spki;
 
 /// The type of new keys if `key-type` is unset.
-const DEFAULT_ALGORITHM: KeyAlgorithm = KeyAlgorithm::P384;
-
-/// The default of earlier releases, which all devices have.
-const FALLBACK_ALGORITHM: KeyAlgorithm = KeyAlgorithm::P256;
-
 /// How long a rotated key is kept beyond one certificate lifetime. Other proxies may have obtained
 /// a certificate for it just before the rotation.
 const GRACE_MARGIN: Duration = Duration::from_secs(24 * 3600);
@@ -61,7 +57,7 @@ impl SiteKey {
 
 /// Returns the type of a new site's key.
 pub(super) fn new_algorithm(settings: &AcmeSettings) -> KeyAlgorithm {
-    settings.key_type.map_or(DEFAULT_ALGORITHM, AcmeKeyAlgorithm::algorithm)
+    settings.key_type.map_or(DEFAULT_KEY_ALGORITHM, AcmeKeyAlgorithm::algorithm)
 }
 
 /// Whether `key-type` lets `chain` serve until its regular renewal.
@@ -69,7 +65,7 @@ pub(super) fn has_accepted_type(settings: &AcmeSettings, chain: &Chain) -> bool 
     let Ok(algorithm) = from_spki(chain.spki()) else { return false };
     match settings.key_type {
         Some(key_type) => algorithm == key_type.algorithm(),
-        None => algorithm == DEFAULT_ALGORITHM || algorithm == FALLBACK_ALGORITHM,
+        None => algorithm == DEFAULT_KEY_ALGORITHM || algorithm == FALLBACK_KEY_ALGORITHM,
     }
 }
 
@@ -87,15 +83,15 @@ pub(super) fn choose(
     let only = |preferred| Ok(KeyChoice { preferred, fallback: None });
     let new = find(keys, name, new_algorithm(settings), settings)?;
     let certified = current.and_then(|chain| from_spki(chain.spki()).ok());
-    let has_moved = certified == Some(DEFAULT_ALGORITHM) && new.existing.is_some();
+    let has_moved = certified == Some(DEFAULT_KEY_ALGORITHM) && new.existing.is_some();
     if settings.key_type.is_some() || has_moved {
         return only(new);
     }
-    let old = find(keys, name, FALLBACK_ALGORITHM, settings)?;
+    let old = find(keys, name, FALLBACK_KEY_ALGORITHM, settings)?;
     if old.existing.is_some() {
         let is_in_use = match certified {
-            Some(FALLBACK_ALGORITHM) => true,
-            Some(DEFAULT_ALGORITHM) => false,
+            Some(FALLBACK_KEY_ALGORITHM) => true,
+            Some(DEFAULT_KEY_ALGORITHM) => false,
             _ => new.existing.is_none(),
         };
         let would_leave_device =

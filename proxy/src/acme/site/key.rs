@@ -109,14 +109,7 @@ fn obtain(
                 "a new key would leave the device, because the user is not bound to it".to_owned()
             }
             Ok(key) => return Ok((preferred, key)),
-            // tpm2-pkcs11 reports a curve that its TPM lacks as a failure of the device. If the
-            // device is really down, the fallback fails too.
-            Err(Error::Refused(refusal))
-                if refusal.code == RefusalCode::MechanismNotOffered
-                    || refusal.is_device_unavailable() =>
-            {
-                refusal.to_string()
-            }
+            Err(error) if hsm_certs::is_key_type_refused(&error) => error.to_string(),
             Err(error)
                 if fallback.existing.is_some() && prevents_only_rotation(&error, occasion) =>
             {

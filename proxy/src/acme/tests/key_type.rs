@@ -67,8 +67,7 @@ async fn without_renew_key_the_present_key_stays() {
 #[tokio::test]
 async fn a_new_key_is_p384_unless_the_device_lacks_that() {
     let of_token = Refusal::new(RefusalCode::MechanismNotOffered, "no such curve");
-    let of_tpm = Refusal::new(RefusalCode::Overloaded, "device main: CKR_GENERAL_ERROR");
-    for (refusal, expected) in [(None, P384), (Some(of_token), P256), (Some(of_tpm), P256)] {
+    for (refusal, expected) in [(None, P384), (Some(of_token), P256)] {
         let mut fixture = upgraded().await;
         fixture.client.settings.renew_key = false;
         fixture.keys.remove(&label(P256));
@@ -78,6 +77,16 @@ async fn a_new_key_is_p384_unless_the_device_lacks_that() {
         fixture.attempt().await;
         assert_eq!(certified_key(&fixture).await.algorithm, expected);
     }
+}
+
+#[tokio::test]
+async fn a_failing_device_gets_no_new_p256_key() {
+    let mut fixture = upgraded().await;
+    fixture.keys.remove(&label(P256));
+    let failure = Refusal::new(RefusalCode::Overloaded, "device main: CKR_GENERAL_ERROR");
+    fixture.keys.p384_refusal.set(failure).unwrap();
+    fixture.attempt().await;
+    assert_eq!(fixture.keys.find(&label(P256)).unwrap(), None);
 }
 
 #[tokio::test]

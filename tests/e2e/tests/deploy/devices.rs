@@ -111,7 +111,7 @@ fn assert_served_by_device(machine: &Machine, signature: &str) {
     assert_eq!((&place["device"], &place["extractable"]), (&json!("main"), &json!(false)), "{key}");
 }
 
-/// Fetches the page with the P-256 key from setup, then replaces the key by an RSA key.
+/// Fetches the page with the P-384 key from setup, then replaces the key by an RSA key.
 #[track_caller]
 fn assert_both_key_types_serve(machine: &Machine) {
     assert_served_by_device(machine, "ECDSA");
