@@ -13,7 +13,7 @@ mkdir "$1" "$1/tls" "$1/etcd" "$1/gateway"
 certificate() {
     file=$1 name=$2
     shift 2
-    said=$(openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes \
+    said=$(openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-384 -sha384 -nodes \
         -subj "/CN=$name" -keyout "$file.key" -out "$file.crt" "$@" 2>&1) ||
         { echo "$said" >&2 && exit 1; }
 }

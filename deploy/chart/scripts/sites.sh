@@ -109,7 +109,7 @@ issue() {
             reject "$owner" "$id"
     done
     [ -z "$ids" ] || return 0
-    ensure_key "$owner" "$key" --curve p256 --usage tls-server
+    ensure_key "$owner" "$key" --curve p384 --usage tls-server
     hsm_as "$owner" cert check --key "$key" --confined
     hsm_as "$owner" cert csr --key "$key" "$@" >"$scratch/csr"
     # Apple platforms reject validity periods over 825 days, even from a private CA.

@@ -43,30 +43,47 @@ data:
 {{- /* A separate Secret, because nothing can be added to the one above in an existing release. */}}
 {{- include "hsm.secret" (list . "kmsproxy" (dict "kmsproxy" (randAlphaNum 32))) }}
 
-{{- $ca := genCAWithKey "hsm-engines" 7300 (genPrivateKey "ecdsa") }}
-{{- $client := genSignedCertWithKey "hsm-client" nil nil 3650 $ca (genPrivateKey "ecdsa") }}
-{{- include "hsm.secret" (list . "tls" (dict
-  "ca.crt" $ca.Cert "ca.key" $ca.Key "client.crt" $client.Cert "client.key" $client.Key)) }}
+{{- /*
+Helm's "ecdsa" is P-256, and its "rsa" has 4,096 bits. Such a key takes seconds to generate, so an
+existing Secret gets none.
+*/}}
+{{- $ca := dict }}
+{{- $tls := dict }}
+{{- $existing := lookup "v1" "Secret" .Release.Namespace (printf "%s-tls" .Release.Name) }}
+{{- if not $existing }}
+{{- $ca = genCAWithKey "hsm-engines" 7300 (genPrivateKey "rsa") }}
+{{- $client := genSignedCertWithKey "hsm-client" nil nil 3650 $ca (genPrivateKey "rsa") }}
+{{- $tls = dict "ca.crt" $ca.Cert "ca.key" $ca.Key
+  "client.crt" $client.Cert "client.key" $client.Key }}
+{{- end }}
+{{- include "hsm.secret" (list . "tls" $tls) }}
 
 {{- if include "hsm.gateway.enabled" . }}
-{{- with lookup "v1" "Secret" .Release.Namespace (printf "%s-tls" .Release.Name) }}
+{{- $gateway := dict }}
+{{- if not (lookup "v1" "Secret" .Release.Namespace (printf "%s-gateway" .Release.Name)) }}
+{{- with $existing }}
 {{- $ca = buildCustomCert (get .data "ca.crt") (get .data "ca.key") }}
 {{- end }}
 {{- $names := list (include "hsm.gateway.tlsName" .) }}
-{{- $server := genSignedCertWithKey "hsm-gateway" nil $names 3650 $ca (genPrivateKey "ecdsa") }}
-{{- include "hsm.secret" (list . "gateway" (dict
-  "gateway.crt" $server.Cert "gateway.key" $server.Key)) }}
+{{- $server := genSignedCertWithKey "hsm-gateway" nil $names 3650 $ca (genPrivateKey "rsa") }}
+{{- $gateway = dict "gateway.crt" $server.Cert "gateway.key" $server.Key }}
+{{- end }}
+{{- include "hsm.secret" (list . "gateway" $gateway) }}
 {{- end }}
 
 {{- if eq .Values.engine.store "etcd" }}
+{{- $etcd := dict }}
+{{- if not (lookup "v1" "Secret" .Release.Namespace (printf "%s-etcd" .Release.Name)) }}
 {{- $names := list }}
 {{- range include "hsm.podNames" (list . "etcd" 3) | splitList " " }}
 {{- $names = append $names . }}
 {{- end }}
-{{- $ca := genCAWithKey "hsm-store" 7300 (genPrivateKey "ecdsa") }}
-{{- $member := genSignedCertWithKey "etcd" nil $names 3650 $ca (genPrivateKey "ecdsa") }}
-{{- $link := genSignedCertWithKey "hsm" nil nil 3650 $ca (genPrivateKey "ecdsa") }}
-{{- include "hsm.secret" (list . "etcd" (dict "ca.crt" $ca.Cert
-  "member.crt" $member.Cert "member.key" $member.Key "link.crt" $link.Cert "link.key" $link.Key)) }}
+{{- $ca := genCAWithKey "hsm-store" 7300 (genPrivateKey "rsa") }}
+{{- $member := genSignedCertWithKey "etcd" nil $names 3650 $ca (genPrivateKey "rsa") }}
+{{- $link := genSignedCertWithKey "hsm" nil nil 3650 $ca (genPrivateKey "rsa") }}
+{{- $etcd = dict "ca.crt" $ca.Cert
+  "member.crt" $member.Cert "member.key" $member.Key "link.crt" $link.Cert "link.key" $link.Key }}
+{{- end }}
+{{- include "hsm.secret" (list . "etcd" $etcd) }}
 {{- end }}
 {{- end }}
