@@ -216,7 +216,7 @@ mod tests {
             "hsm --user alice quorum token-sign set-timeout --time 900",
             "hsm --user alice quorum token-sign set-self-approval on",
             "hsm key generate-asymmetric-pair rsa --modulus-size-bits 3072 --label r",
-            "hsm key generate-asymmetric-pair ec --curve p256 --label www --usage tls-server",
+            "hsm key generate-asymmetric-pair ec --curve p384 --label www --usage tls-server",
             "hsm key generate-asymmetric-pair ed25519 --label e",
             "hsm key generate-asymmetric-pair ed25519 --label e --share-with ann,ben \
              --quorum-usage 2",

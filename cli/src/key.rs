@@ -52,7 +52,7 @@ pub(crate) enum KeyCommand {
     /// Generate a key pair inside the engine
     #[command(subcommand)]
     #[command(after_help = "Example:
-  hsm --user web key generate-asymmetric-pair ec --curve p256 --label www --usage tls-server")]
+  hsm --user web key generate-asymmetric-pair ec --curve p384 --label www --usage tls-server")]
     GenerateAsymmetricPair(Pair),
     /// Generate a secret key inside the engine
     #[command(subcommand)]

@@ -178,7 +178,7 @@ impl Check {
             self.key.as_ref().map_or(String::new(), |label| format!(" with label {label:?}"));
         Err(check_error(
             format!("the token has no RSA or EC key{label_clause} that signs"),
-            "generate one: hsm key generate-asymmetric-pair ec --curve p256 --label NAME --usage \
+            "generate one: hsm key generate-asymmetric-pair ec --curve p384 --label NAME --usage \
              sign",
         ))
     }

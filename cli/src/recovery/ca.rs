@@ -69,7 +69,7 @@ impl Replacement {
         let issuer = format!("--issuer {label}.pem --issuer-key {label}");
         Self {
             create: [
-                format!("{hsm} key generate-asymmetric-pair ec --curve p256 --label {label}"),
+                format!("{hsm} key generate-asymmetric-pair ec --curve p384 --label {label}"),
                 format!("{hsm} cert ca-init --key {label} --cn {label} --out {label}.pem"),
                 format!("{hsm} cert crl {issuer} --out {label}.crl"),
             ],

@@ -57,7 +57,7 @@ pub(super) fn sign(
     verify(out)?;
     let programs = tarball::programs(revision, out)?;
     let mut hsm = Command::new(programs.path().join("hsm"));
-    hsm.args(login).args(["crypto", "sign", "--mechanism=ecdsa-sha256", "--force", "--key", key]);
+    hsm.args(login).args(["crypto", "sign", "--mechanism=ecdsa-sha384", "--force", "--key", key]);
     hsm.arg("--data-file").arg(out.join(SUMS)).arg("--out").arg(out.join(SIGNATURE));
     run(hsm, "hsm crypto sign")
 }

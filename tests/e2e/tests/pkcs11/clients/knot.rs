@@ -35,7 +35,7 @@ fn knot_signs_a_zone_and_rolls_its_key_over() {
     machine.run("knotc zone-key-rollover example.org zsk").success();
     await_signed(3);
     let keys = machine.run("runuser -u knot -- hsm --user knot --peer key list").success();
-    assert_eq!(keys.matches("p256").count(), 3, "{keys}");
+    assert_eq!(keys.matches("p384").count(), 3, "{keys}");
 
     let forge = format!("sed -i 's/127.0.0.1/127.0.0.2/' {file}");
     machine.run(&forge).success();
