@@ -16,6 +16,7 @@
 //! * [`Load`]: clients that connect continuously
 //! * [`writers`]: clients that change a cluster and record what was acknowledged
 //! * [`memory`], [`files`], [`needle`]: search process memory and files for secrets
+//! * [`KeyInventory`]: the types of all keys of an installation
 //! * [`page`]: the commands and files of a page in docs, so that a test can follow it
 
 mod arguments;
@@ -24,6 +25,7 @@ mod browser;
 mod certificate;
 pub mod files;
 pub mod front;
+mod key_inventory;
 mod kms_device;
 mod kms_mock;
 mod load;
@@ -51,6 +53,7 @@ pub use hsm_hosts::{
     CommandOutput, OpensslAuthority, Orphan, PostgresServer, Program, address, binaries, binary,
     namespaces, run, sample_or_full, tool, wait, write_private,
 };
+pub use key_inventory::KeyInventory;
 pub use kms_device::KmsDevice;
 pub use kms_mock::{KmsKey, KmsMock};
 pub use load::Load;

@@ -1,6 +1,6 @@
 //! The Helm chart, installed as docs/kubernetes.md says.
 
-use hsm_e2e::binary;
+use hsm_e2e::{KeyInventory, binary};
 
 use crate::gateway;
 use crate::kubernetes::{with_cluster, with_dns_cache, with_node};
@@ -55,6 +55,20 @@ fn replace_pod(operator: &Workstation, name: &str) {
 
 fn certificate_serial(operator: &Workstation) -> String {
     operator.sh("visit -w '%{certs}' | grep -m1 Serial")
+}
+
+fn assert_keys_are_recommended(operator: &Workstation) {
+    let mut inventory = KeyInventory::default();
+    let template = "{{range .items}}{{range .data}}{{base64decode .}}{{end}}{{end}}";
+    let secrets = operator.sh(&format!("kubectl get secrets --output 'go-template={template}'"));
+    assert!(secrets.contains("PRIVATE KEY"));
+    inventory.add_file("the Secrets", secrets.as_bytes());
+    inventory.add_files(|script| operator.sh(script), "ca.pem");
+    inventory.add_engines(
+        |script| operator.sh(&format!("kubectl exec -i hsm-engine-0 -- sh <<'END'\n{script}\nEND")),
+        |user| format!("hsm --user {user} --password-file /tmp/{user}"),
+    );
+    inventory.assert_recommended(&[]);
 }
 
 /// Creates a key, and returns its label and its public key.
@@ -130,6 +144,7 @@ fn a_real_node_serves_the_site_from_a_new_engine_pod_and_then_a_gateway() {
         gateway::fixture::install_crds(operator);
         operator.sh("echo 'engine: {store: volume}\nproxy: {replicas: 1}' >>deploy/site.yaml");
         install_as_documented(operator);
+        assert_keys_are_recommended(operator);
         replace_pod(operator, "hsm-engine-0");
         await_site(operator);
         gateway::serve_two_tenants(operator);

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use hsm_e2e::page::{self, Step};
-use hsm_e2e::{run, tool, wait};
+use hsm_e2e::{KeyInventory, run, tool, wait};
 use serde_json::Value;
 
 use crate::docker::{Docker, PAGE, get};
@@ -88,6 +88,14 @@ fn up_serves_a_site_that_survives_restarts() {
     let redirect = docker.run("curl -sS -o /dev/null -w '%{redirect_url}' http://localhost/a");
     assert_eq!(redirect, "https://localhost/a");
     assert_eq!(docker.run(printed("Unseal secret:")).trim().len(), 44);
+    let mut inventory = KeyInventory::default();
+    inventory.add_files(|script| docker.run(script), "~/data/volumes");
+    let hsm = "docker compose exec -T engine hsm";
+    inventory.add_engines(
+        |script| docker.run(script),
+        |user| format!("{hsm} --user {user} --password-file /run/secrets/{user}"),
+    );
+    inventory.assert_recommended(&[]);
     // Later runs must not need this password.
     docker.run(&format!(
         "{} | docker compose exec -T engine sh -ec 'umask 077; cd /tmp; cat >old

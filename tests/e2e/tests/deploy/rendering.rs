@@ -4,7 +4,8 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
-use hsm_e2e::{CommandOutput, run};
+use data_encoding::BASE64;
+use hsm_e2e::{CommandOutput, KeyInventory, run};
 use serde_json::{Value, json};
 
 use crate::json::{items, text};
@@ -27,9 +28,14 @@ fn shell(script: &str, input: &str) -> CommandOutput {
     run(command.current_dir(folder.path()).args(["-ec", script]))
 }
 
+/// Omits the Secrets, whose keys take seconds to generate.
 fn render_chart(values: &Value) -> Vec<Value> {
+    render_chart_with("--set secrets.create=false", values)
+}
+
+fn render_chart_with(options: &str, values: &Value) -> Vec<Value> {
     let helm = "helm template hsm deploy/chart --values deploy/site.yaml --values parameters";
-    let manifests = shell(helm, &values.to_string()).success();
+    let manifests = shell(&format!("{helm} {options}"), &values.to_string()).success();
     manifests.split("\n---\n").map(|manifest| serde_saphyr::from_str(manifest).unwrap()).collect()
 }
 
@@ -51,6 +57,22 @@ fn machine_number(resources: &Value, address: &str) -> String {
     let line = user_data.lines().find(|line| line.starts_with("number=")).unwrap();
     let ip = format!("ip() {{ echo '2: ens5    inet {address}/20 scope global ens5'; }}");
     shell(&format!("{ip}\n{line}\nprintf %s \"$number\""), "").success()
+}
+
+#[test]
+#[ignore = "manual: cargo xtask images --check"]
+fn the_secrets_of_the_chart_and_of_its_script_have_recommended_keys() {
+    let manifests = render_chart_with("", &json!({ "gateway": { "enabled": true } }));
+    let mut inventory = KeyInventory::default();
+    for name in ["hsm-tls", "hsm-gateway", "hsm-etcd"] {
+        for (file, content) in find(&manifests, "Secret", name)["data"].as_object().unwrap() {
+            let content = BASE64.decode(text(content).as_bytes()).unwrap();
+            inventory.add_file(&format!("{name}/{file}"), &content);
+        }
+    }
+    let create = "sh deploy/certificates.sh secrets DNS:etcd";
+    inventory.add_files(|script| shell(&format!("{create}; {script}"), "").success(), "secrets");
+    inventory.assert_recommended(&[]);
 }
 
 #[test]

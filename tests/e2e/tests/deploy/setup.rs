@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use hsm_e2e::page::{self, Step};
-use hsm_e2e::{CommandOutput, Machine, tool, wait};
+use hsm_e2e::{CommandOutput, KeyInventory, Machine, tool, wait};
 use serde_json::{Value, json};
 
 const PAGE: &str = include_str!("../../../../docs/setup.md");
@@ -145,6 +145,10 @@ fn the_documented_setup_works_and_reruns_keep_the_operators_edits() {
     assert!(transcript.contains("warning no backup is scheduled"), "{transcript}");
     assert!(read(&machine, "/etc/logrotate.d/hsm-proxy").contains("/var/log/hsm-proxy/*.log"));
     assert_eq!(redirect(&machine), "https://www.example.org/a");
+    let mut inventory = KeyInventory::default();
+    inventory.add_machine(&machine);
+    inventory.add_engines_of(&machine, "/root/hsm-admin.password");
+    inventory.assert_recommended(&[]);
     assert_check_needs_sudo(&machine);
     let check = machine.run("env -u RUST_LOG hsm-proxy check");
     assert!(!check.stderr.contains("INFO"), "{check:?}");

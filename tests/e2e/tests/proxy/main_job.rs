@@ -4,7 +4,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use hsm_e2e::{Stack, StackOptions, binary, run, tool, wait};
+use hsm_e2e::{KeyInventory, Stack, StackOptions, binary, run, tool, wait};
 use rustix::process::Signal;
 
 #[test]
@@ -109,6 +109,18 @@ fn the_contract_for_scripts_holds() {
     assert!(stack.banner.lines().last().unwrap().starts_with("ready"));
     assert!(stack.banner.contains("--cacert"), "{}", stack.banner);
     assert!(stack.banner.contains("kill -9"), "{}", stack.banner);
+
+    let shell = |script: &str| {
+        let mut shell = Command::new("sh");
+        shell.current_dir(stack.state_dir()).env("HSM_ENGINES", stack.engine_socket(0));
+        run(shell.env("HSM", binary("hsm")).args(["-c", script])).success()
+    };
+    let mut inventory = KeyInventory::default();
+    inventory.add_files(shell, ".");
+    inventory.add_engines(shell, |user| {
+        format!("\"$HSM\" --user {user} --password-file secrets/{user}-password")
+    });
+    inventory.assert_recommended(&[]);
 }
 
 #[test]
