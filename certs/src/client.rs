@@ -2,8 +2,8 @@
 
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{
-    ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_ASN1_SIGNING, EcdsaKeyPair,
-    EcdsaSigningAlgorithm, KeyPair,
+    ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_ASN1_SIGNING, EcdsaKeyPair, KeyPair,
+    ML_DSA_87_SIGNING, PqdsaKeyPair,
 };
 use rcgen::{PublicKeyData, SignatureAlgorithm, SigningKey};
 use zeroize::Zeroizing;
@@ -13,35 +13,47 @@ use crate::{Error, Profile, Purpose, Subject, secret_to_pem};
 
 /// A new key of a TLS client, for connecting to engines or to etcd on other machines.
 pub struct ClientKey {
-    pair: EcdsaKeyPair,
+    pair: Pair,
     algorithm: &'static SignatureAlgorithm,
 }
 
+/// The type of a [`ClientKey`].
+#[derive(Debug, Clone, Copy)]
+pub enum ClientKeyType {
+    /// ML-DSA-87, for connections between this project's programs.
+    MlDsa87,
+    /// ECDSA on P-384.
+    P384,
+    /// ECDSA on P-256.
+    P256,
+}
+
+enum Pair {
+    Ecdsa(EcdsaKeyPair),
+    MlDsa(PqdsaKeyPair),
+}
+
 impl ClientKey {
-    /// Generates a P-256 key.
+    /// Generates a key.
     ///
     /// # Errors
     ///
     /// [`Error::NoKey`] if the system random number generator fails.
-    pub fn generate() -> Result<Self, Error> {
-        Self::generate_with(&ECDSA_P256_SHA256_ASN1_SIGNING, &rcgen::PKCS_ECDSA_P256_SHA256)
-    }
-
-    /// Generates a P-384 key.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::NoKey`] if the system random number generator fails.
-    pub fn generate_p384() -> Result<Self, Error> {
-        Self::generate_with(&ECDSA_P384_SHA384_ASN1_SIGNING, &rcgen::PKCS_ECDSA_P384_SHA384)
-    }
-
-    fn generate_with(
-        signing: &'static EcdsaSigningAlgorithm,
-        algorithm: &'static SignatureAlgorithm,
-    ) -> Result<Self, Error> {
-        let pair = EcdsaKeyPair::generate(signing).map_err(|_| Error::NoKey)?;
-        Ok(Self { pair, algorithm })
+    pub fn generate(key_type: ClientKeyType) -> Result<Self, Error> {
+        let ecdsa = |signing| EcdsaKeyPair::generate(signing).map(Pair::Ecdsa);
+        let (pair, algorithm) = match key_type {
+            ClientKeyType::MlDsa87 => (
+                PqdsaKeyPair::generate(&ML_DSA_87_SIGNING).map(Pair::MlDsa),
+                &rcgen::PKCS_ML_DSA_87,
+            ),
+            ClientKeyType::P384 => {
+                (ecdsa(&ECDSA_P384_SHA384_ASN1_SIGNING), &rcgen::PKCS_ECDSA_P384_SHA384)
+            }
+            ClientKeyType::P256 => {
+                (ecdsa(&ECDSA_P256_SHA256_ASN1_SIGNING), &rcgen::PKCS_ECDSA_P256_SHA256)
+            }
+        };
+        Ok(Self { pair: pair.map_err(|_| Error::NoKey)?, algorithm })
     }
 
     /// Returns the private key as unencrypted PKCS#8 (RFC 5958) in PEM. All copies are zeroized.
@@ -50,8 +62,11 @@ impl ClientKey {
     ///
     /// [`Error::NoKey`].
     pub fn pem(&self) -> Result<Zeroizing<String>, Error> {
-        let pkcs8 = self.pair.to_pkcs8v1().map_err(|_| Error::NoKey)?;
-        Ok(secret_to_pem("PRIVATE KEY", pkcs8.as_ref()))
+        let pkcs8 = match &self.pair {
+            Pair::Ecdsa(pair) => pair.to_pkcs8v1(),
+            Pair::MlDsa(pair) => pair.to_pkcs8v1(),
+        };
+        Ok(secret_to_pem("PRIVATE KEY", pkcs8.map_err(|_| Error::NoKey)?.as_ref()))
     }
 
     /// The certificate signing request (PKCS#10, RFC 2986), in PEM. It contains only the client's
@@ -76,7 +91,10 @@ impl ClientKey {
 
 impl PublicKeyData for ClientKey {
     fn der_bytes(&self) -> &[u8] {
-        self.pair.public_key().as_ref()
+        match &self.pair {
+            Pair::Ecdsa(pair) => pair.public_key().as_ref(),
+            Pair::MlDsa(pair) => pair.public_key().as_ref(),
+        }
     }
 
     fn algorithm(&self) -> &'static SignatureAlgorithm {
@@ -86,10 +104,15 @@ impl PublicKeyData for ClientKey {
 
 impl SigningKey for ClientKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
-        let signature = self
-            .pair
-            .sign(&SystemRandom::new(), message)
-            .map_err(|_| rcgen::Error::RingUnspecified)?;
-        Ok(signature.as_ref().to_vec())
+        let signature = match &self.pair {
+            Pair::Ecdsa(pair) => {
+                pair.sign(&SystemRandom::new(), message).map(|it| it.as_ref().to_vec())
+            }
+            Pair::MlDsa(pair) => {
+                let mut signature = vec![0; pair.algorithm().signature_len()];
+                pair.sign(message, &mut signature).map(|_| signature)
+            }
+        };
+        signature.map_err(|_| rcgen::Error::RingUnspecified)
     }
 }

@@ -56,7 +56,7 @@ mod x509;
 pub use certificate::{Certificate, CertificateSummary};
 pub use chain::sort_chain;
 pub use challenge::tls_alpn_challenge_for;
-pub use client::ClientKey;
+pub use client::{ClientKey, ClientKeyType};
 pub use default_key::{DEFAULT_KEY_ALGORITHM, FALLBACK_KEY_ALGORITHM, is_key_type_refused};
 pub use distinguished_name::DistinguishedName;
 pub use error::Error;

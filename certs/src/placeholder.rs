@@ -3,7 +3,7 @@
 use rcgen::CertificateParams;
 
 use crate::key::SubjectKey;
-use crate::{Certificate, ClientKey, Error, Subject, Validity};
+use crate::{Certificate, ClientKey, ClientKeyType, Error, Subject, Validity};
 
 /// Creates a certificate for a key that can't sign, such as a decryption key. Some programs need
 /// one because they look up keys by certificate. It proves nothing: it is signed with a throwaway
@@ -21,7 +21,7 @@ pub fn placeholder(
     params.distinguished_name = subject.to_rcgen();
     params.not_before = validity.not_before();
     params.not_after = validity.not_after();
-    let issuer = rcgen::Issuer::new(params.clone(), ClientKey::generate()?);
+    let issuer = rcgen::Issuer::new(params.clone(), ClientKey::generate(ClientKeyType::P384)?);
     let certificate = params.signed_by(&key.0, &issuer).map_err(Error::Encoding)?;
     Ok(Certificate::new(certificate.der().to_vec(), Vec::new()))
 }

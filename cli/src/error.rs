@@ -199,7 +199,7 @@ impl CliError {
         }
     }
 
-    fn advice(&self) -> Option<String> {
+    pub(crate) fn advice(&self) -> Option<String> {
         match self {
             Self::Engine(error) => engine_advice(error).map(str::to_owned),
             Self::WithCoverage { error, .. } => error.advice(),

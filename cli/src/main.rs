@@ -36,6 +36,7 @@ mod shell;
 mod signer;
 mod site;
 mod split;
+mod tls_key_type;
 mod tsig_file;
 mod user;
 mod user_key;

@@ -21,6 +21,7 @@ use crate::output::Output;
 mod access_log;
 mod account;
 mod anchor;
+mod anchor_replacement;
 mod answers;
 mod backups;
 mod certificate;
@@ -361,11 +362,13 @@ impl Setup {
         let cluster = &Cluster { location, timeout, proxy_user, link, report };
         cluster.await_device()?;
         let anchor = &Anchor { engine_account, sockets, timeout, report };
-        KeyMachine { cluster, anchor, answers: &answers }.ensure(None)?;
+        let machine = KeyMachine { cluster, anchor, answers: &answers };
+        machine.ensure(None)?;
         let settings = Settings::read()?;
         let clients = Clients::open(&settings, anchor)?;
         clients.ensure_recorded()?;
         clients.warn_of_unconfirmed()?;
+        anchor_replacement::advance(&machine, &clients);
         let listening = key_machine::await_ports(&service, &answers, cluster)?;
         let next = "For each web machine, run hsm setup --add-proxy NAME --out NAME.join";
         clients.finish(&format!("{listening}. {next}"))
@@ -383,7 +386,7 @@ impl Setup {
         }
         let program = program::find("hsm-proxy")?;
         let remote = &match self.join.as_deref().zip(file) {
-            Some((path, file)) => Remote::from_join_file(path, file, timeout, report)?,
+            Some((path, file)) => Remote::from_join_file(path, file, &program, timeout, report)?,
             None => Remote::from_installed(timeout, report)?,
         };
         let answers = self.answers(&program, interview::Engines::Remote, report)?;
@@ -418,6 +421,7 @@ impl Setup {
         remote.warn_of_unused_password(report);
         certificate::ensure(&cluster, &account, &answers, None, report)?;
         let url = proxy.ensure(&Service::proxy(program, &account), timeout, report)?;
+        remote.confirm_certificate(timeout, report)?;
         if let Some(path) = self.join.as_deref().filter(|it| !files::is_inherited_descriptor(it)) {
             report.warn(format_args!("delete {} here and on the key machine", path.display()));
         }

@@ -191,7 +191,8 @@ fn client_certificates_are_valid_only_for_client_auth() {
         root_ca(&root_key, &CaProfile { path_length: Some(0), ..ca_profile("Root", 30) }).unwrap();
     let issuer = Issuer::new(root.pem().as_bytes(), &root_key).unwrap();
     let subject = Subject { common_name: Some("proxy-1".parse().unwrap()), organization: None };
-    let pem = ClientKey::generate().unwrap().request(&subject).unwrap();
+    let pem =
+        ClientKey::generate(hsm_certs::ClientKeyType::MlDsa87).unwrap().request(&subject).unwrap();
     let request = CertificateRequest::from_pem(pem.as_bytes()).unwrap();
     assert_eq!((request.subject(), request.names()), (&subject, &[][..]));
     let profile = ClientProfile {

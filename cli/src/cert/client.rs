@@ -13,6 +13,7 @@ use crate::error::CliError;
 use crate::file::{self, OutputFile};
 use crate::key_argument::KeyArgument;
 use crate::output::Output;
+use crate::tls_key_type::TlsKeyType;
 
 #[derive(Args)]
 pub(crate) struct ClientRequest {
@@ -21,6 +22,9 @@ pub(crate) struct ClientRequest {
     /// File for the new private key, readable by its owner only; never replaced
     #[arg(long, value_name = "FILE")]
     key_out: PathBuf,
+    /// Type of the new key; use ml-dsa-87 for a client of the engines
+    #[arg(long, value_enum, value_name = "TYPE", default_value = "p384")]
+    key_type: TlsKeyType,
     #[command(flatten)]
     out: OutputFile,
 }
@@ -60,7 +64,7 @@ impl ClientRequest {
                     .to_owned(),
             ));
         }
-        let key = ClientKey::generate()?;
+        let key = ClientKey::generate(self.key_type.into())?;
         let request = key.request_for(&self.names.to_profile(Purpose::Unspecified)?)?;
         // The key is written first: without it, the request would be useless.
         let private = key.pem()?;

@@ -18,9 +18,9 @@ pub(crate) struct TrustAnchor {
     /// Label for the CA's new key
     #[arg(long, default_value = "trust-anchor")]
     label: KeyLabel,
-    /// Curve of the key
-    #[arg(long, default_value = "p384", value_enum)]
-    curve: AnchorCurve,
+    /// Create an EC key on this curve instead of an ML-DSA-87 key
+    #[arg(long, value_enum)]
+    curve: Option<AnchorCurve>,
     /// The CA's name
     #[arg(long, value_name = "NAME")]
     cn: SubjectText,
@@ -47,8 +47,9 @@ impl TrustAnchor {
     pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         self.out.check()?;
         let algorithm = match self.curve {
-            AnchorCurve::P256 => KeyAlgorithm::P256,
-            AnchorCurve::P384 => KeyAlgorithm::P384,
+            None => KeyAlgorithm::MlDsa87,
+            Some(AnchorCurve::P256) => KeyAlgorithm::P256,
+            Some(AnchorCurve::P384) => KeyAlgorithm::P384,
         };
         let profile = CaProfile {
             organization: self.organization.clone(),

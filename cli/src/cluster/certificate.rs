@@ -7,7 +7,8 @@ use clap::Args;
 use data_encoding::HEXLOWER;
 use hsm_certs::{Certificate, DnsName, to_pem};
 use keycore_wire::{
-    ClusterCertificateStatus, ClusterCsr, ClusterName, ClusterStatus, SetClusterCertificate,
+    AddClusterCertificate, ClusterCertificateStatus, ClusterCsr, ClusterCsrFor, ClusterName,
+    ClusterStatus, SetClusterCertificate,
 };
 use serde_json::{Value, json};
 
@@ -16,6 +17,7 @@ use crate::connection::Connection;
 use crate::error::CliError;
 use crate::file::{self, OutputFile};
 use crate::output::{Output, timestamp};
+use crate::tls_key_type::TlsKeyType;
 
 /// The maximum length of a certificate file, in bytes.
 const MAX_FILE_LEN: usize = 256 * 1024;
@@ -35,6 +37,10 @@ pub(crate) struct Names {
 pub(crate) struct Csr {
     #[command(flatten)]
     names: Names,
+    /// Type of the cluster's key, for a CA that lacks ML-DSA [default: that of the present key, or
+    /// ml-dsa-87 in place of p256]
+    #[arg(long, value_enum, value_name = "TYPE")]
+    key_type: Option<TlsKeyType>,
     #[command(flatten)]
     out: OutputFile,
 }
@@ -47,6 +53,9 @@ pub(crate) struct SetCertificate {
     /// The CA's own certificate, which is the trust anchor, in PEM
     #[arg(long, value_name = "FILE")]
     trust_anchor: PathBuf,
+    /// Continue to accept the clients of the trust anchor that this one replaces
+    #[arg(long)]
+    keep_previous: bool,
 }
 
 impl Names {
@@ -59,7 +68,12 @@ impl Names {
 impl Csr {
     pub(super) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         self.out.check()?;
-        let pem = request(connection, &self.names)?;
+        let request = ClusterCsr { names: self.names.to_wire() };
+        let csr = match self.key_type.map(Into::into) {
+            Some(algorithm) => connection.as_user_if_any(&ClusterCsrFor { request, algorithm })?,
+            None => connection.as_user_if_any(&request)?,
+        };
+        let pem = to_pem("CERTIFICATE REQUEST", &csr.der);
         self.out.write("the request", &pem, json!({ "request": pem }))
     }
 }
@@ -80,15 +94,13 @@ impl SetCertificate {
                 ),
             });
         }
-        let status = connection.as_user_if_any(&request)?;
+        let status = if self.keep_previous {
+            connection.as_user_if_any(&AddClusterCertificate(request))?
+        } else {
+            connection.as_user_if_any(&request)?
+        };
         Ok(Output::new(describe(&status), to_json(&status)))
     }
-}
-
-/// Returns a certificate request for the cluster's identity key, in PEM.
-fn request(connection: &Connection, names: &Names) -> Result<String, CliError> {
-    let csr = connection.as_user_if_any(&ClusterCsr { names: names.to_wire() })?;
-    Ok(to_pem("CERTIFICATE REQUEST", &csr.der))
 }
 
 fn read(path: &Path) -> Result<Certificate, CliError> {

@@ -11,26 +11,28 @@ use hsm_certs::{
     Issuer, RemoteKey, ServerNames, ServerProfile, Subject, SubjectText, Validity, root_ca,
 };
 use keycore_wire::{
-    Attributes, ClusterCertificateStatus, ClusterCsr, ClusterName, KeySelector, RefusalCode,
-    SetClusterCertificate, TRUST_ANCHOR_USER, UserInfo, UserName, UserSetPeerUid,
+    Attributes, ClusterCsr, ClusterName, FindKey, KeyAlgorithm, KeySelector, ListClients,
+    RefusalCode, SetClusterCertificate, SpkiSha256, TRUST_ANCHOR_USER, UserInfo, UserName,
+    UserSetPeerUid,
 };
 use time::OffsetDateTime;
 
-use super::certificate::{ensure_key, read_chain, sha256, valid_for};
+use super::certificate::{ensure_key_of, read_chain, sha256, valid_for};
 use super::cluster::{Cluster, Session};
-use super::files;
 use super::report::Report;
+use super::{engines, files};
 use crate::account::Account;
 use crate::cert;
 use crate::connection::{Connection, UserClient};
 use crate::error::CliError;
 
+/// A copy of the current anchor, which the store has.
 pub(super) const FILE: &str = "/etc/hsm-engine/trust-anchor.pem";
 
 /// The name in the cluster's certificate. It is not in DNS, so the address may change.
 pub(super) const TLS_NAME: &str = "hsm.internal";
 
-/// The name of the user, and the label of its key.
+/// The name of the user, and the label of its first key.
 const NAME: &str = TRUST_ANCHOR_USER;
 
 const DAYS: u32 = 7300;
@@ -47,14 +49,20 @@ impl Anchor<'_> {
         NAME.parse().expect("a valid name")
     }
 
-    /// Returns the anchor's certificate, if setup has created it.
-    pub(super) fn certificate() -> Result<Option<Certificate>, CliError> {
-        files::exists(FILE.as_ref()).then(|| read_chain(FILE.as_ref())).transpose()
-    }
-
-    /// Fails unless this anchor has issued the cluster's certificate.
-    pub(super) fn check_is_trusted(cluster: &ClusterCertificateStatus) -> Result<(), CliError> {
-        if Self::certificate()?.is_some_and(|it| sha256(it.der()) == cluster.trust_anchor_sha256) {
+    /// Fails unless setup manages the cluster's trust anchor. Updates [`FILE`], because another key
+    /// machine may have replaced that anchor.
+    pub(super) fn check_is_trusted(&self) -> Result<(), CliError> {
+        let path = Path::new(FILE);
+        let mut client = engines::connect(self.sockets, self.timeout)?;
+        let list = client.call(&ListClients { after: None })?;
+        if files::exists(path) && read_chain(path)?.der() == list.trust_anchor {
+            return Ok(());
+        }
+        // Only setup makes the store keep a list.
+        if list.enforced_by.is_some() {
+            let anchor = Certificate::from_pem(&list.trust_anchor)?;
+            files::replace(path, anchor.pem().as_bytes(), files::PUBLIC)?;
+            self.report.created(FILE);
             return Ok(());
         }
         Err(CliError::setup(
@@ -103,28 +111,49 @@ impl Anchor<'_> {
 
     /// Creates the anchor unless it exists, and gives the cluster a certificate from it.
     pub(super) fn certify_cluster(&self, admin: &Session) -> Result<(), CliError> {
-        files::ensure(FILE.as_ref(), files::PUBLIC, self.report, || {
-            self.as_user(|engine| {
-                let key = ensure_key(engine.direct()?, NAME, Attributes::SIGN, self.report)?;
-                let name = format!("hsm-engine CA {}", key.info().id).parse();
-                let profile =
-                    CaProfile::new(name.map_err(hsm_certs::Error::from)?, valid_for(DAYS)?);
-                Ok(root_ca(&key, &CaProfile { path_length: Some(0), ..profile })?.pem())
-            })
-        })?;
+        files::ensure(FILE.as_ref(), files::PUBLIC, self.report, || Ok(self.create(NAME)?.pem()))?;
+        let request = self.cluster_certificate(admin, &read_chain(FILE.as_ref())?)?;
+        admin.borrow_mut().call(&request)?;
+        self.report.created("the cluster's certificate");
+        Ok(())
+    }
+
+    /// Returns a new anchor for the key with this label, which is generated unless it exists.
+    pub(super) fn create(&self, label: &str) -> Result<Certificate, CliError> {
+        self.as_user(|engine| {
+            let algorithm = KeyAlgorithm::MlDsa87;
+            let key =
+                ensure_key_of(algorithm, engine.direct()?, label, Attributes::SIGN, self.report)?;
+            let name = format!("hsm-engine CA {}", key.info().id).parse();
+            let profile = CaProfile::new(name.map_err(hsm_certs::Error::from)?, valid_for(DAYS)?);
+            Ok(root_ca(&key, &CaProfile { path_length: Some(0), ..profile })?)
+        })
+    }
+
+    /// Has `anchor` issue a certificate to the cluster, and returns the request that installs it.
+    pub(super) fn cluster_certificate(
+        &self,
+        admin: &Session,
+        anchor: &Certificate,
+    ) -> Result<SetClusterCertificate, CliError> {
         let names = vec![ClusterName::Dns(TLS_NAME.to_owned())];
         let request = admin.borrow_mut().call(&ClusterCsr { names })?;
         let request = CertificateRequest::from_der(&request.der)?;
-        let issued = self.issue(|issuer, validity| {
+        let issued = self.issue(anchor, |issuer, validity| {
             let names = ServerNames::new([AlternativeName::Dns(TLS_NAME.parse()?)])?;
             issuer.issue(request.subject_key(), &ServerProfile::new(names, validity))
         })?;
-        admin.borrow_mut().call(&SetClusterCertificate {
-            chain: vec![issued.der().to_vec()],
-            trust_anchor: read_chain(FILE.as_ref())?.der().to_vec(),
-        })?;
-        self.report.created("the cluster's certificate");
-        Ok(())
+        let chain = vec![issued.der().to_vec()];
+        Ok(SetClusterCertificate { chain, trust_anchor: anchor.der().to_vec() })
+    }
+
+    /// Returns the algorithm of an anchor, or `None` if this user does not have its key.
+    pub(super) fn algorithm(&self, anchor: &Certificate) -> Result<Option<KeyAlgorithm>, CliError> {
+        let request = FindKey { key: key_of(anchor)? };
+        match self.as_user(|engine| engine.call(&request)) {
+            Err(error) if error.is_refusal(RefusalCode::NotFound) => Ok(None),
+            key => Ok(Some(key?.algorithm)),
+        }
     }
 
     pub(super) fn certify_client(
@@ -134,7 +163,7 @@ impl Anchor<'_> {
     ) -> Result<Certificate, CliError> {
         let subject = Subject { common_name: Some(name.clone()), organization: None };
         let request = CertificateRequest::from_pem(key.request(&subject)?.as_bytes())?;
-        self.issue(|issuer, validity| {
+        self.issue(&read_chain(FILE.as_ref())?, |issuer, validity| {
             let profile = ClientProfile { common_name: name.clone(), organization: None, validity };
             issuer.issue_client(request.subject_key(), &profile)
         })
@@ -149,23 +178,22 @@ impl Anchor<'_> {
     /// Has `sign` issue a certificate that lasts until the anchor's last day, and records it.
     fn issue(
         &self,
+        anchor: &Certificate,
         sign: impl FnOnce(&Issuer<'_, '_>, Validity) -> Result<Certificate, hsm_certs::Error> + Send,
     ) -> Result<Certificate, CliError> {
-        let anchor = read_chain(FILE.as_ref())?;
         let now = OffsetDateTime::now_utc();
         let days_left = (anchor.summary()?.not_after - now).whole_days();
         let days = Days::new(u32::try_from(days_left).unwrap_or(0).max(1));
         let validity = Validity::starting(now, days.map_err(hsm_certs::Error::from)?);
         self.as_user(|engine| {
             let session = engine.direct()?;
-            let label = KeySelector::Label(NAME.parse().expect("a valid label"));
-            let key = match RemoteKey::load(session, label).map_err(CliError::from) {
+            let key = match RemoteKey::load(session, key_of(anchor)?).map_err(CliError::from) {
                 Err(error) if error.is_refusal(RefusalCode::NotFound) => return Err(no_key()),
                 key => key?,
             };
             let issued = sign(&Issuer::new(anchor.pem().as_bytes(), &key)?, validity)?;
-            let guarded = cert::guard_own_key(session, &anchor);
-            let recorded = cert::Registry::new(&anchor)?.record(session, &issued);
+            let guarded = cert::guard_own_key(session, anchor);
+            let recorded = cert::Registry::new(anchor)?.record(session, &issued);
             for warning in [guarded, recorded].into_iter().flatten() {
                 self.report.warn(warning);
             }
@@ -181,6 +209,10 @@ impl Anchor<'_> {
             Connection::with_peer_login(Self::user(), self.sockets, self.timeout).as_user(work)
         })
     }
+}
+
+fn key_of(anchor: &Certificate) -> Result<KeySelector, CliError> {
+    Ok(KeySelector::SpkiSha256(SpkiSha256(sha256(&anchor.public_key()?.spki()))))
 }
 
 fn no_key() -> CliError {

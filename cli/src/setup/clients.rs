@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use hsm_certs::{Certificate, ClientKey, DnsName};
+use hsm_certs::{Certificate, ClientKey, ClientKeyType, DnsName};
 use keycore_client::blocking::Client;
 use keycore_files::printable;
 use keycore_wire::{
@@ -64,8 +64,7 @@ impl<'a> Clients<'a> {
         };
         let user = proxy::configured_user()?;
         for (name, certificate) in client_directory::admitted(directory, self.anchor)? {
-            let admitted = self.anchor.as_user(|engine| admit(engine, &name, &certificate, &user));
-            match admitted {
+            match self.admit(&name, &certificate, &user, &list) {
                 Ok(()) => self.anchor.report.created(format_args!("record of web machine {name}")),
                 // The engines have compared certificates, so a copy under another name was unused.
                 Err(error) if error.is_refusal(RefusalCode::AlreadyExists) => {
@@ -87,16 +86,19 @@ impl<'a> Clients<'a> {
     pub(super) fn add(&self, name: &DnsName, out: &Path) -> Result<Output, CliError> {
         let report = self.anchor.report;
         let list = self.ensure_recorded()?;
+        self.anchor.check_is_trusted()?;
         let user = proxy_user(&list)?;
         let client = client_name(name)?;
         let is_printed = file::is_standard_output(out);
-        let namesake = list.clients.iter().find(|it| it.name == client && !it.is_removed);
+        // A machine with a certificate of the previous anchor needs a second one.
+        let is_taken = admitted_names(&list).contains(&client.as_str())
+            && !with_previous_anchor(&list).contains(&client.as_str());
         // The file comes first, so that an interruption leaves no admitted machine without one.
         let certificate = if !is_printed && files::exists(out) {
-            let certificate = self.read_own_file(out, name, namesake, &list)?;
+            let certificate = self.read_own_file(out, &client, is_taken, &list)?;
             report.kept(out.display());
             certificate
-        } else if namesake.is_some() {
+        } else if is_taken {
             return Err(CliError::setup(
                 CliError::REFUSED,
                 format!("{name} is already admitted"),
@@ -116,8 +118,7 @@ impl<'a> Clients<'a> {
             }
             file.certificate
         };
-        self.anchor
-            .as_user(|engine| admit(engine, &client, &certificate, &user))
+        self.admit(&client, &certificate, &user, &list)
             .map_err(|error| not_changed(&format!("{name} is NOT admitted yet"), &error))?;
         for machine in self.anchor.as_user(|engine| wait::lagging(engine, self.anchor.timeout))? {
             report.warn(format_args!("{name} is admitted later by {machine}"));
@@ -184,6 +185,16 @@ impl<'a> Clients<'a> {
         Ok(())
     }
 
+    /// Fails unless every key machine is upgraded and has applied all changes.
+    pub(super) fn check_all_are_current(&self) -> Result<(), CliError> {
+        let unconfirmed = self.anchor.as_user(|engine| self.unconfirmed(engine))?;
+        if unconfirmed.is_empty() {
+            return Ok(());
+        }
+        let advice = "start, reconnect or upgrade them, then run this command again";
+        Err(CliError::setup(CliError::TEMPORARY, unconfirmed.join("; "), advice))
+    }
+
     /// Returns the result of a command, with the list of admitted machines.
     pub(super) fn finish(&self, text: &str) -> Result<Output, CliError> {
         let list = self.list()?;
@@ -195,24 +206,42 @@ impl<'a> Clients<'a> {
         list(&mut connect_unsealed(self.anchor.sockets, self.anchor.timeout)?)
     }
 
+    fn admit(
+        &self,
+        name: &ClientName,
+        certificate: &Certificate,
+        user: &UserName,
+        list: &ClientPage,
+    ) -> Result<(), CliError> {
+        let request = AdmitClient {
+            name: name.clone(),
+            certificate: fingerprint(certificate),
+            trust_anchor: CertificateSha256(sha256(&list.trust_anchor)),
+            user: user.clone(),
+        };
+        self.anchor.as_user(|engine| engine.call(&request)).map(drop)
+    }
+
     /// Returns the certificate of a join file that an interrupted run has written. Any other file
     /// may be that of another or a removed machine.
     fn read_own_file(
         &self,
         path: &Path,
-        name: &DnsName,
-        namesake: Option<&ClientInfo>,
+        name: &ClientName,
+        is_name_taken: bool,
         list: &ClientPage,
     ) -> Result<Certificate, CliError> {
         let foreign = || CliError::KeyExists { path: path.to_owned() };
         let certificate = JoinFile::read(path).map_err(|_| foreign())?.certificate;
         let hash = fingerprint(&certificate);
-        let is_own = match namesake {
-            Some(admitted) => admitted.certificate == hash,
+        if certificate.verify_issuer(&read_chain(anchor::FILE.as_ref())?).is_err() {
+            return Err(foreign());
+        }
+        let is_own = match list.clients.iter().find(|client| client.certificate == hash) {
+            Some(recorded) => recorded.name == *name && !recorded.is_removed,
             None => {
-                list.clients.iter().all(|client| client.certificate != hash)
+                !is_name_taken
                     && certificate.summary()?.subject == format!("CN={name}")
-                    && certificate.verify_issuer(&read_chain(anchor::FILE.as_ref())?).is_ok()
                     && !self.anchor.has_revoked(&certificate)?
             }
         };
@@ -220,18 +249,13 @@ impl<'a> Clients<'a> {
     }
 
     fn new_join_file(&self, name: &DnsName, user: &UserName) -> Result<JoinFile, CliError> {
-        let status =
-            engines::connect(self.anchor.sockets, self.anchor.timeout)?.call(&ClusterInfo)?;
-        if let Some(certificate) = &status.certificate {
-            Anchor::check_is_trusted(certificate)?;
-        }
         let mut engines = KeyAnswers::read(SAVED_KEY_ANSWERS.as_ref())?.engines(self.settings);
         let cluster = self.anchor.as_user(|engine| engine.call(&ListMachines))?;
         for machine in cluster.machines.into_iter().filter(|it| it.machine != cluster.own) {
             engines.extend(machine.addresses);
         }
         let common_name = name.as_str().parse().map_err(hsm_certs::Error::from)?;
-        let key = ClientKey::generate()?;
+        let key = ClientKey::generate(ClientKeyType::MlDsa87)?;
         Ok(JoinFile {
             engines,
             user: user.clone(),
@@ -347,9 +371,20 @@ pub(super) fn proxy_user(list: &ClientPage) -> Result<UserName, CliError> {
 }
 
 pub(super) fn admitted_names(list: &ClientPage) -> Vec<&str> {
-    let admitted = list.clients.iter().filter(|client| !client.is_removed);
-    let mut names: Vec<_> = admitted.map(|client| client.name.as_str()).collect();
+    names(list.clients.iter().filter(|client| !client.is_removed))
+}
+
+/// Returns the admitted machines that have not confirmed a certificate of the current anchor.
+pub(super) fn with_previous_anchor(list: &ClientPage) -> Vec<&str> {
+    let current = CertificateSha256(sha256(&list.trust_anchor));
+    let in_use = list.clients.iter().filter(|client| !client.is_removed && !client.is_replaced);
+    names(in_use.filter(|client| client.trust_anchor != current))
+}
+
+fn names<'a>(clients: impl Iterator<Item = &'a ClientInfo>) -> Vec<&'a str> {
+    let mut names: Vec<_> = clients.map(|client| client.name.as_str()).collect();
     names.sort_unstable();
+    names.dedup();
     names
 }
 
@@ -389,20 +424,10 @@ fn not_changed(state: &str, error: &CliError) -> CliError {
     CliError::setup(CliError::TEMPORARY, format!("{state}: {error}"), advice)
 }
 
-fn admit(
-    engine: &UserClient,
-    name: &ClientName,
-    certificate: &Certificate,
-    user: &UserName,
-) -> Result<(), CliError> {
-    let certificate = fingerprint(certificate);
-    engine.call(&AdmitClient { name: name.clone(), certificate, user: user.clone() }).map(drop)
-}
-
 fn client_name(name: &DnsName) -> Result<ClientName, CliError> {
     name.as_str().parse().map_err(|error| CliError::Usage(format!("{name}: {error}")))
 }
 
-fn fingerprint(certificate: &Certificate) -> CertificateSha256 {
+pub(super) fn fingerprint(certificate: &Certificate) -> CertificateSha256 {
     CertificateSha256(sha256(certificate.der()))
 }

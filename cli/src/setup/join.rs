@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Error, FailureKind, Identity, TlsFiles};
-use keycore_wire::{ClusterInfo, ListKeys, Logout, RefusalCode, Secret, UserName};
+use keycore_wire::{ClusterInfo, ConfirmClient, ListKeys, Logout, RefusalCode, Secret, UserName};
 use serde::Deserialize;
 
 use super::anchor::TLS_NAME;
 use super::certificate::read_chain;
 use super::engines::Settings;
 use super::join_file::{JoinFile, damaged};
-use super::program::{command, has_systemd, query, run};
+use super::program::{RETRY_ADVICE, command, has_systemd, query, run};
 use super::report::Report;
 use super::saved::Scratch;
 use super::service::{ENGINE_CONFIGURATION, PROXY_CONFIGURATION};
 use super::trust::{Kind, Owners};
-use super::{engines, files, proxy};
+use super::{clients, engines, files, proxy};
 use crate::account::Account;
 use crate::connection::query_all;
 use crate::error::CliError;
@@ -54,17 +54,10 @@ impl Remote {
     pub(super) fn from_join_file(
         path: &Path,
         file: &JoinFile,
+        proxy_program: &Path,
         timeout: Duration,
         report: &Report,
     ) -> Result<Self, CliError> {
-        let installed = Path::new(DIRECTORY).join(TRUST_ANCHOR);
-        if files::exists(&installed) && read_chain(&installed)?.der() != file.trust_anchor.der() {
-            return Err(CliError::setup(
-                CliError::REFUSED,
-                "this machine has joined other engines, which have its sites' keys",
-                format!("to give up those keys, remove {DIRECTORY}, and run this command again"),
-            ));
-        }
         let staging = Scratch::create(STAGING.into())?;
         for (name, content, _) in contents(file) {
             file::write(&staging.0.join(name), content.expose(), files::PRIVATE, false)?;
@@ -76,7 +69,13 @@ impl Remote {
         };
         let engines = file.engines.clone();
         let password = file.password.as_ref().map(Secret::duplicate);
-        Self { engines, endpoints, user: file.user.clone(), password }.prove(path, timeout, report)
+        let remote = Self { engines, endpoints, user: file.user.clone(), password }
+            .prove(path, timeout, report)?;
+        let installed = Path::new(DIRECTORY).join(TRUST_ANCHOR);
+        if files::exists(&installed) && read_chain(&installed)?.der() != file.trust_anchor.der() {
+            remote.check_may_change_anchor(proxy_program, timeout)?;
+        }
+        Ok(remote)
     }
 
     /// Like [`Self::from_join_file`], with the files that an earlier run has installed.
@@ -99,6 +98,68 @@ impl Remote {
                 .transpose()?,
         };
         remote.prove(PROXY_CONFIGURATION.as_ref(), timeout, report)
+    }
+
+    /// Reports the installed certificate to the engines if this machine has several, so that they
+    /// know when the previous trust anchor is unused.
+    pub(super) fn confirm_certificate(
+        &self,
+        timeout: Duration,
+        report: &Report,
+    ) -> Result<(), CliError> {
+        // The engines then have no record of this machine.
+        if self.password.is_some() {
+            return Ok(());
+        }
+        let mut client = Client::connect(&self.endpoints, timeout)?;
+        let installed = clients::fingerprint(&read_chain(&Self::certificate_path())?);
+        let mut records = clients::list(&mut client)?.clients;
+        let Some(index) = records.iter().position(|it| it.certificate == installed) else {
+            return Ok(());
+        };
+        let own = records.swap_remove(index);
+        if !records.iter().any(|it| it.name == own.name && !it.is_removed && !it.is_replaced) {
+            return Ok(());
+        }
+        client.login(&self.identity())?;
+        client.call(&ConfirmClient).map_err(|error| CliError::Advised {
+            error,
+            advice: "the sites work, but the key machines don't know that this machine has its \
+                     certificate: run hsm setup again once they accept changes"
+                .into(),
+        })?;
+        report.created("the key machines' record of the certificate in use");
+        Ok(())
+    }
+
+    /// Fails unless these engines are the ones that this machine has joined with another anchor.
+    fn check_may_change_anchor(&self, proxy: &Path, timeout: Duration) -> Result<(), CliError> {
+        let mut is_known = false;
+        if Self::is_installed() {
+            let installed = clients::fingerprint(&read_chain(&Self::certificate_path())?);
+            let list = clients::list(&mut Client::connect(&self.endpoints, timeout)?)?;
+            is_known = list.clients.iter().any(|client| client.certificate == installed);
+        }
+        if !is_known {
+            return Err(CliError::setup(
+                CliError::REFUSED,
+                "this machine has joined other engines, which have its sites' keys",
+                format!(
+                    "if these engines were restored from their backup, or to give up those keys, \
+                     remove {DIRECTORY}, and run this command again"
+                ),
+            ));
+        }
+        // An older proxy does not name its anchor, and would be offered the previous one.
+        let version = run(command(proxy).arg("--version"), RETRY_ADVICE)?;
+        if !version.contains(keycore_version::version!()) {
+            return Err(CliError::setup(
+                CliError::REFUSED,
+                format!("{} is not of the same release as this command", proxy.display()),
+                "upgrade both as in docs/upgrade.md, and run this command again",
+            ));
+        }
+        Ok(())
     }
 
     pub(super) fn identity(&self) -> Arc<Identity> {

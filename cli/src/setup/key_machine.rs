@@ -4,19 +4,17 @@
 use std::path::Path;
 use std::time::Duration;
 
-use hsm_certs::Certificate;
-use keycore_client::blocking::Client;
 use keycore_wire::{
     ClusterInfo, ClusterState, RequireAdmission, Secret, UserChangePassword, UserInfo, UserName,
     UserSetPeerUid,
 };
 
-use super::anchor::{self, Anchor};
+use super::anchor::Anchor;
 use super::cluster::{self, Cluster, PasswordUser, Session};
 use super::engines::{self, Settings};
 use super::key_answers::KeyAnswers;
 use super::service::Service;
-use super::{clients, files, network, proxy};
+use super::{clients, network, proxy};
 use crate::error::CliError;
 
 /// The password of the proxies' crypto user, for commands on a key machine. Web machines need none.
@@ -36,9 +34,8 @@ impl KeyMachine<'_> {
         let admin = answers.admin();
         let mut client = cluster.connect()?;
         let status = client.call(&ClusterInfo)?;
-        if let Some(certificate) = &status.certificate {
-            self.restore_anchor_file(&mut client)?;
-            Anchor::check_is_trusted(certificate)?;
+        if status.certificate.is_some() {
+            anchor.check_is_trusted()?;
         }
         let password = if status.state != ClusterState::Active {
             cluster.activate(&admin)?
@@ -67,20 +64,6 @@ impl KeyMachine<'_> {
             }
             Ok(())
         })
-    }
-
-    /// Writes the anchor's certificate from the store, if setup has created that anchor.
-    fn restore_anchor_file(&self, client: &mut Client) -> Result<(), CliError> {
-        let path = Path::new(anchor::FILE);
-        if files::exists(path) {
-            return Ok(());
-        }
-        let list = clients::list(client)?;
-        if list.enforced_by.is_none() {
-            return Ok(());
-        }
-        let anchor = Certificate::from_pem(&list.trust_anchor)?;
-        files::ensure(path, files::PUBLIC, self.cluster.report, || Ok(anchor.pem()))
     }
 
     fn has_users(&self, users: &[UserInfo]) -> bool {

@@ -26,6 +26,7 @@
     expect(dead_code, reason = "the pool uses more of what both clients share")
 )]
 
+mod anchor_names;
 pub mod blocking;
 mod connection_error;
 mod contact;

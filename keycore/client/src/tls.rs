@@ -12,6 +12,7 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore};
 use zeroize::Zeroizing;
 
+use crate::anchor_names::NamingVerifier;
 use crate::endpoint::{ClientTls, Endpoint, EngineAddress, TcpEndpoint, TlsName};
 
 /// The PEM files that are needed for engines at `tcp://` addresses.
@@ -165,10 +166,15 @@ impl TlsFiles {
         let mut provider = rustls::crypto::aws_lc_rs::default_provider();
         // Engines accept no other group. It is also approved in the FIPS build.
         provider.kx_groups = vec![rustls::crypto::aws_lc_rs::kx_group::X25519MLKEM768];
-        let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
+        let provider = Arc::new(provider);
+        let verifier = NamingVerifier::new(roots, Arc::clone(&provider)).map_err(|error| {
+            unusable("CA certificate", &ca)(rustls::Error::General(error.to_string()))
+        })?;
+        let mut config = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(unusable("client certificate", &certificate))?
-            .with_root_certificates(roots)
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier))
             .with_client_auth_cert(chain, private)
             .map_err(unusable("client certificate", &certificate))?;
         // Engines verify the certificate of every connection and resume no session.

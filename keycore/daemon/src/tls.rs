@@ -2,7 +2,7 @@
 //!
 //! The engine presents the cluster's certificate, whose key signs inside the engine. It accepts
 //! clients that have a certificate for client authentication from the same trust anchor (RFC 5280,
-//! checked by webpki).
+//! checked by webpki). While that anchor is replaced, both apply.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Read, Write};
@@ -14,11 +14,14 @@ use keycore_service::expiry::Expiry;
 use keycore_wire::CertificateSha256;
 use mio::net::TcpStream;
 use rustls::pki_types::CertificateDer;
-use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};
-use rustls::sign::{CertifiedKey, Signer, SigningKey, SingleCertAndKey};
+use rustls::server::{
+    ClientHello, NoServerSessionStorage, ResolvesServerCert, VerifierBuilderError,
+    WebPkiClientVerifier,
+};
+use rustls::sign::{CertifiedKey, Signer, SigningKey};
 use rustls::{
-    CertificateError, ExtendedKeyPurpose, RootCertStore, ServerConfig, ServerConnection,
-    SignatureAlgorithm, SignatureScheme,
+    CertificateError, DistinguishedName, ExtendedKeyPurpose, RootCertStore, ServerConfig,
+    ServerConnection, SignatureAlgorithm, SignatureScheme,
 };
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -35,7 +38,11 @@ pub(crate) trait NetworkIdentity: Send + Sync {
     fn chain(&self) -> &[Vec<u8>];
     /// The CA's certificate, in DER.
     fn trust_anchor(&self) -> &[u8];
-    /// Returns a DER-encoded ECDSA P-256 SHA-256 signature, or `None` if signing failed.
+    /// The identity from the trust anchor that is being replaced.
+    fn previous(&self) -> Option<Arc<dyn NetworkIdentity>>;
+    /// The scheme of its signatures.
+    fn scheme(&self) -> SignatureScheme;
+    /// Returns a signature, or `None` if signing failed.
     fn sign(&self, message: &[u8]) -> Option<Vec<u8>>;
 }
 
@@ -50,6 +57,14 @@ impl NetworkIdentity for ClusterIdentity {
 
     fn trust_anchor(&self) -> &[u8] {
         self.trust_anchor()
+    }
+
+    fn previous(&self) -> Option<Arc<dyn NetworkIdentity>> {
+        self.previous().map(|previous| Arc::clone(previous) as _)
+    }
+
+    fn scheme(&self) -> SignatureScheme {
+        SignatureScheme::from(self.scheme() as u16)
     }
 
     fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
@@ -109,21 +124,54 @@ fn server_config(
     let provider = Arc::new(provider);
     let mut anchors = RootCertStore::empty();
     anchors.add(CertificateDer::from(identity.trust_anchor().to_vec()))?;
+    let current_anchor = anchors.subjects().remove(0);
+    let previous = identity.previous();
+    if let Some(previous) = &previous {
+        anchors.add(CertificateDer::from(previous.trust_anchor().to_vec()))?;
+    }
+    let resolver = IdentityResolver {
+        current_anchor,
+        current: certified_key(identity),
+        previous: previous.map(certified_key),
+    };
     let verifier =
         WebPkiClientVerifier::builder_with_provider(Arc::new(anchors), Arc::clone(&provider))
             .build()?;
     let verifier =
         keycore_service::restrict_clients(verifier, move |it| check_client(it, &allowed));
-    let chain = identity.chain().iter().cloned().map(CertificateDer::from).collect();
-    let key = CertifiedKey::new(chain, Arc::new(IdentityKey(identity)));
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(verifier)
-        .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
+        .with_cert_resolver(Arc::new(resolver));
     // No sessions are resumed, so every connection is verified against the current trust anchor.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)
+}
+
+fn certified_key(identity: Arc<dyn NetworkIdentity>) -> Arc<CertifiedKey> {
+    let chain = identity.chain().iter().cloned().map(CertificateDer::from).collect();
+    Arc::new(CertifiedKey::new(chain, Arc::new(IdentityKey(identity))))
+}
+
+/// Presents the previous identity, if there is one, unless the client names the current trust
+/// anchor in `certificate_authorities` (RFC 8446, 4.2.4).
+#[derive(Debug)]
+struct IdentityResolver {
+    current_anchor: DistinguishedName,
+    current: Arc<CertifiedKey>,
+    previous: Option<Arc<CertifiedKey>>,
+}
+
+impl ResolvesServerCert for IdentityResolver {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let trusted = hello.certificate_authorities().unwrap_or_default();
+        let trusts_current = trusted.iter().any(|it| it.as_ref() == self.current_anchor.as_ref());
+        match &self.previous {
+            Some(previous) if !trusts_current => Some(Arc::clone(previous)),
+            _ => Some(Arc::clone(&self.current)),
+        }
+    }
 }
 
 /// Requires an allowed certificate with the `clientAuth` extended key usage. webpki accepts a
@@ -156,13 +204,12 @@ struct IdentityKey(Arc<dyn NetworkIdentity>);
 
 impl SigningKey for IdentityKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        offered
-            .contains(&SignatureScheme::ECDSA_NISTP256_SHA256)
-            .then(|| Box::new(self.clone()) as _)
+        offered.contains(&self.0.scheme()).then(|| Box::new(self.clone()) as _)
     }
 
     fn algorithm(&self) -> SignatureAlgorithm {
-        SignatureAlgorithm::ECDSA
+        // Only TLS 1.2 selects by it.
+        SignatureAlgorithm::Unknown(0)
     }
 }
 
@@ -174,7 +221,7 @@ impl Signer for IdentityKey {
     }
 
     fn scheme(&self) -> SignatureScheme {
-        SignatureScheme::ECDSA_NISTP256_SHA256
+        self.0.scheme()
     }
 }
 

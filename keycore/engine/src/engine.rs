@@ -169,7 +169,9 @@ impl Engine {
     fn max_len_before_login(&self, request: &Request<'_>) -> usize {
         match request {
             // Requests by the pre-officer, who has no password yet.
-            Request::ClusterCsr(_) | Request::SetClusterCertificate(_)
+            Request::ClusterCsr(_)
+            | Request::ClusterCsrFor(_)
+            | Request::SetClusterCertificate(_)
                 if self.cluster_state() == ClusterState::Initialized =>
             {
                 identity::MAX_REQUEST

@@ -334,6 +334,9 @@ fn execute(
         Request::RemoveClient(remove) => {
             audit.reply(remove, clients::remove(engine, permission, remove, peer))
         }
+        Request::ConfirmClient(confirm) => {
+            audit.reply(confirm, clients::confirm_certificate(engine, permission, peer))
+        }
         Request::RequireAdmission(require) => {
             audit.reply(require, clients::require_admission(engine, permission, peer))
         }
@@ -368,9 +371,20 @@ fn execute(
         Request::RotateClusterKey(rotate) => {
             audit.reply(rotate, key_rotation::rotate(engine, permission, now))
         }
-        Request::ClusterCsr(csr) => audit.reply(csr, identity::request(engine, permission, csr)),
+        Request::ClusterCsr(csr) => {
+            audit.reply(csr, identity::request(engine, permission, csr, None))
+        }
+        Request::ClusterCsrFor(csr) => {
+            let algorithm = Some(csr.algorithm);
+            audit.reply(csr, identity::request(engine, permission, &csr.request, algorithm))
+        }
         Request::SetClusterCertificate(set) => {
-            audit.reply(set, identity::set_certificate(engine, permission, set, now))
+            let previous = identity::Previous::Drop;
+            audit.reply(set, identity::set_certificate(engine, permission, set, previous, now))
+        }
+        Request::AddClusterCertificate(add) => {
+            let previous = identity::Previous::Keep;
+            audit.reply(add, identity::set_certificate(engine, permission, &add.0, previous, now))
         }
         Request::ZeroizeCluster(zeroize) => {
             audit.reply(zeroize, zeroization::zeroize_cluster(engine, permission, *zeroize))

@@ -216,7 +216,8 @@ impl Installation {
     pub fn certify(&self, openssl: &Path) {
         let directory = self.path("");
         let authority = OpensslAuthority::create(openssl, &directory);
-        let request = "cluster csr --dns localhost --ip 127.0.0.1 --out cluster.csr";
+        let request =
+            "cluster csr --dns localhost --ip 127.0.0.1 --key-type p384 --out cluster.csr";
         self.hsm(request).success();
         authority.sign("cluster", "serverAuth", &["-copy_extensions", "copy"]);
         let set = ["cluster", "set-certificate", "--signed-certificate", "cluster.crt"];

@@ -111,7 +111,8 @@ impl Cluster {
         let authority = OpensslAuthority::create(Path::new("openssl"), self.directory.path());
         let certify = |name| authority.sign(name, "serverAuth", &["-copy_extensions", "copy"]);
         authority.issue("client", "DNS:client", "clientAuth");
-        first.hsm(&format!("cluster csr --dns {TLS_NAME} --out ../cluster.csr")).success();
+        let request = format!("cluster csr --dns {TLS_NAME} --key-type p384 --out ../cluster.csr");
+        first.hsm(&request).success();
         certify("cluster");
         let files = "--signed-certificate ../cluster.crt --trust-anchor ../ca.crt";
         first.hsm(&format!("cluster set-certificate {files}")).success();

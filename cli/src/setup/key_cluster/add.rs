@@ -13,7 +13,7 @@ use super::store::{self, Standing, StoreLink};
 use super::{KeyCluster, LocalMachine, authority};
 use crate::error::CliError;
 use crate::output::Output;
-use crate::setup::anchor::{self, Anchor};
+use crate::setup::anchor;
 use crate::setup::certificate::read_chain;
 use crate::setup::clients::{Clients, not_a_key_machine};
 use crate::setup::key_answers::{Address, KeyAnswers, SAVED_KEY_ANSWERS};
@@ -103,7 +103,7 @@ impl KeyCluster<'_> {
             return Err(CliError::setup(CliError::REFUSED, "the engines are sealed", advice));
         }
         match &status.certificate {
-            Some(certificate) => Anchor::check_is_trusted(certificate),
+            Some(_) => self.anchor(local).check_is_trusted(),
             None => Err(not_a_key_machine("hsm setup has not completed")),
         }
     }

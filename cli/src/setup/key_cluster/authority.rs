@@ -4,8 +4,8 @@
 use std::net::Ipv4Addr;
 
 use hsm_certs::{
-    AlternativeName, CaProfile, Certificate, CertificateRequest, ClientKey, Days, Issuer, Profile,
-    Purpose, RemoteKey, ServerNames, Subject, Validity, root_ca,
+    AlternativeName, CaProfile, Certificate, CertificateRequest, ClientKey, ClientKeyType, Days,
+    Issuer, Profile, Purpose, RemoteKey, ServerNames, Subject, Validity, root_ca,
 };
 use keycore_wire::{Attributes, KeyAlgorithm, KeySelector};
 use time::OffsetDateTime;
@@ -50,7 +50,7 @@ pub(super) fn issue(
     ca: Certificate,
     address: &Address,
 ) -> Result<Credentials, CliError> {
-    let key = ClientKey::generate_p384()?;
+    let key = ClientKey::generate(ClientKeyType::P384)?;
     let name = "hsm-etcd member".parse().map_err(hsm_certs::Error::from)?;
     let subject = Subject { common_name: Some(name), organization: None };
     let request = CertificateRequest::from_pem(key.request(&subject)?.as_bytes())?;

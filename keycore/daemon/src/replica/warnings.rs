@@ -132,8 +132,15 @@ fn cluster_warning(engine: &Engine, now: i64) -> Option<String> {
         .map(|expiry| (expiry, "with `hsm cluster csr` and `hsm cluster set-certificate`"));
     let ca = Expiry::from_certificate("the cluster's CA", identity.trust_anchor())
         .map(|expiry| (expiry, "with the same key and name (\"Renew the CA\" in docs/cluster.md)"));
+    let previous = identity
+        .previous()
+        .into_iter()
+        .flat_map(|previous| previous.certificate_chain())
+        .filter_map(|der| Expiry::from_certificate("the cluster's previous certificate", der))
+        .map(|expiry| (expiry, "by completing \"Replace the trust anchor\" in docs/cluster.md"));
     let warnings: Vec<_> = certificates
         .chain(ca)
+        .chain(previous)
         .filter_map(|(expiry, how)| Some(format!("{}: renew it {how}", expiry.warning(now)?)))
         .collect();
     (!warnings.is_empty())

@@ -8,9 +8,9 @@ use std::time::Duration;
 use keycore_client::blocking::Client;
 use keycore_client::{Error, FailureKind, Identity, TlsFiles};
 use keycore_wire::{
-    ActivateCluster, AdmitClient, CertificateSha256, ClusterCsr, ClusterInfo, ClusterName,
-    IdempotencyKey, InitializeCluster, Login, RemoveClient, Role, Secret, SetClusterCertificate,
-    TRUST_ANCHOR_USER, UserCreate, UserList,
+    ActivateCluster, AdmitClient, CertificateSha256, ClusterCsr, ClusterCsrFor, ClusterInfo,
+    ClusterName, IdempotencyKey, InitializeCluster, KeyAlgorithm, Login, RemoveClient, Role,
+    Secret, SetClusterCertificate, TRUST_ANCHOR_USER, UserCreate, UserList,
 };
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, ExtendedKeyUsagePurpose,
@@ -62,9 +62,9 @@ fn a_confined_engine_serves_other_machines_once_the_cluster_has_a_certificate() 
     assert!(matches!(connect("127.0.0.1", Duration::from_secs(5)), Err(Error::NoEngine { .. })));
     daemon.await_log("the cluster has no certificate for TCP yet");
 
-    let csr = local
-        .call(&ClusterCsr { names: vec![ClusterName::Ip("127.0.0.1".parse().unwrap())] })
-        .unwrap();
+    // rcgen can't read a request for an ML-DSA key.
+    let request = ClusterCsr { names: vec![ClusterName::Ip("127.0.0.1".parse().unwrap())] };
+    let csr = local.call(&ClusterCsrFor { request, algorithm: KeyAlgorithm::P384 }).unwrap();
     let mut csr = CertificateSigningRequestParams::from_der(&csr.der.into()).unwrap();
     csr.params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     let chain = vec![csr.signed_by(&issuer).unwrap().der().to_vec()];
@@ -109,6 +109,7 @@ fn a_confined_engine_serves_other_machines_once_the_cluster_has_a_certificate() 
     let admit = AdmitClient {
         name: "web1".parse().unwrap(),
         certificate: CertificateSha256(hash.as_ref().try_into().unwrap()),
+        trust_anchor: CertificateSha256([0; 32]),
         user: "web".parse().unwrap(),
     };
     local.call(&admit).unwrap();

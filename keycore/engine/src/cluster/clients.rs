@@ -3,8 +3,8 @@
 
 use keycore_audit::Peer;
 use keycore_wire::{
-    AdmitClient, ClientInfo, ClientPage, Contact, ListClients, MAX_PAGE, RefusalCode, RemoveClient,
-    Role, TRUST_ANCHOR_USER, UserId,
+    AdmitClient, ClientInfo, ClientName, ClientPage, Contact, ListClients, MAX_PAGE, RefusalCode,
+    RemoveClient, Role, TRUST_ANCHOR_USER, UserId,
 };
 
 use crate::denial::Denial;
@@ -38,11 +38,13 @@ pub(crate) fn list(
     let snapshot = engine.snapshot();
     let mut clients = Vec::new();
     for PlainRecord { content, .. } in found {
-        let ClientRecord { name, certificate, user, is_removed } = content;
+        let ClientRecord { name, certificate, trust_anchor, user, is_removed, is_replaced } =
+            content;
         let user = snapshot.users.get(&user).map(|user| (*user.name).clone());
-        clients.push(ClientInfo { name, certificate, user, is_removed });
+        clients.push(ClientInfo { name, certificate, trust_anchor, user, is_removed, is_replaced });
     }
     Ok(ClientPage {
+        has_previous_anchor: identity.as_ref().is_some_and(|it| it.previous().is_some()),
         trust_anchor: identity.map(|it| it.trust_anchor().to_vec()).unwrap_or_default(),
         enforced_by: required.map(|required| required.content.enforced_by),
         clients,
@@ -67,8 +69,10 @@ pub(crate) fn admit(
         let client = ClientRecord {
             name: request.name.clone(),
             certificate: request.certificate,
+            trust_anchor: request.trust_anchor,
             user: UserId(user.id.0),
             is_removed: false,
+            is_replaced: false,
         };
         let id = record_id(request.certificate);
         match txn.load::<ClientRecord>(id)? {
@@ -97,7 +101,7 @@ pub(crate) fn remove(
     check_is_trust_anchor(engine, permission, peer)?;
     engine.transact(|txn| {
         let mut users = Vec::new();
-        for PlainRecord { id, version, content: client } in find_named(txn, request)? {
+        for PlainRecord { id, version, content: client } in find_named(txn, &request.name)? {
             if !users.contains(&client.user) {
                 users.push(client.user);
             }
@@ -113,6 +117,33 @@ pub(crate) fn remove(
             if let Some(mut user) = txn.load::<User>(user_record(id))? {
                 user.content.credential += 1;
                 user_index::put(txn, id, Some(user.version), &user.content)?;
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Records which of its certificates the calling machine uses.
+pub(crate) fn confirm_certificate(
+    engine: &Engine,
+    _permission: &Permission,
+    peer: Option<Peer>,
+) -> Result<(), Denial> {
+    let not_admitted = || Denial::new(RefusalCode::PermissionDenied, "this is no admitted client");
+    let own = engine.client_record(peer).ok_or_else(not_admitted)?;
+    engine.transact(|txn| {
+        let mut admitted = find_named(txn, &own.name)?;
+        admitted.retain(|client| !client.content.is_removed);
+        if admitted.iter().all(|client| client.content.certificate != own.certificate) {
+            return Err(not_admitted());
+        }
+        for PlainRecord { id, version, content: client } in admitted {
+            let is_replaced = client.trust_anchor != own.trust_anchor;
+            // Another certificate from the same anchor is that of an unused join file.
+            let is_removed = !is_replaced && client.certificate != own.certificate;
+            if is_removed || is_replaced != client.is_replaced {
+                let changed = ClientRecord { is_removed, is_replaced, ..client };
+                txn.put(id, Some(version), &changed, Vec::new(), None)?;
             }
         }
         Ok(())
@@ -153,7 +184,7 @@ fn confirm(txn: &mut Transaction<'_>, machine: u16) -> Result<(), Denial> {
 
 fn find_named(
     txn: &mut Transaction<'_>,
-    request: &RemoveClient,
+    name: &ClientName,
 ) -> Result<Vec<PlainRecord<ClientRecord>>, Denial> {
     let mut named = Vec::new();
     let mut after = None;
@@ -161,7 +192,7 @@ fn find_named(
         let page = txn.scan::<ClientRecord>(None, after, usize::from(MAX_PAGE))?;
         let Some(last) = page.last() else { return Ok(named) };
         after = Some(last.id);
-        named.extend(page.into_iter().filter(|client| client.content.name == request.name));
+        named.extend(page.into_iter().filter(|client| client.content.name == *name));
     }
 }
 

@@ -285,7 +285,7 @@ pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
 }
 
 /// Reads the algorithm of a PrivateKeyInfo (RFC 5958), and rejects trailing bytes.
-fn algorithm_of(pkcs8: &[u8]) -> Result<KeyAlgorithm, Denial> {
+pub(crate) fn algorithm_of(pkcs8: &[u8]) -> Result<KeyAlgorithm, Denial> {
     let info = PrivateKeyInfo::read(pkcs8)
         .map_err(|NotDer| invalid("it is not unencrypted PKCS#8 in DER"))?;
     match (info.algorithm, info.curve) {

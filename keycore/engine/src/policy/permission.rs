@@ -56,8 +56,13 @@ pub(crate) struct Permission {
 /// those that are open to both admins and the pre-officer.
 pub(crate) fn is_allowed_after_session_end(action: Action) -> bool {
     let rule = action.rule();
-    let must_log_in =
-        matches!(action, Action::UserList | Action::ClusterCsr | Action::SetClusterCertificate);
+    let must_log_in = matches!(
+        action,
+        Action::UserList
+            | Action::ClusterCsr
+            | Action::ClusterCsrFor
+            | Action::SetClusterCertificate
+    );
     (rule.nobody || rule.pre_officer) && !must_log_in
 }
 

@@ -1,6 +1,9 @@
 //! The cluster's identity on the network: a key pair that never leaves the engines, and its
 //! certificate. Engines authenticate to TLS clients with it, and accept client certificates from
 //! the same CA. `cluster/identity.rs` creates it.
+//!
+//! A key and its certificate have the same record id, and a newer identity has a higher one. While
+//! a trust anchor is replaced, there are two.
 
 use std::sync::{Arc, PoisonError};
 
@@ -8,27 +11,34 @@ use keycore_store::{Kind, Store};
 use keycore_wire::{ClusterCertificateStatus, KeyAlgorithm, Secret, SignatureScheme};
 use serde::{Deserialize, Serialize};
 
-use crate::crypto::private_key::PrivateKey;
+use crate::crypto::private_key::{PrivateKey, algorithm_of};
+use crate::denial::Denial;
 use crate::state::Engine;
-use crate::store::read::{self, LoadError};
-use crate::store::records::{Content, SINGLETON_ID};
+use crate::store::read::{self, LoadError, PlainRecord};
+use crate::store::records::Content;
 use crate::store::seal::SealingKeys;
 
-pub(crate) const ALGORITHM: KeyAlgorithm = KeyAlgorithm::P256;
-pub(crate) const SCHEME: SignatureScheme = SignatureScheme::EcdsaP256Sha256;
+/// The previous key, the current one, and one that waits for its certificate.
+pub(crate) const MAX_KEYS: usize = 3;
 
-/// The key pair. The cluster has one, made with the first certification request.
+/// A key pair, which a certification request has made.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct IdentityKey {
-    /// DER PKCS#8 of a P-256 key.
+    /// DER PKCS#8.
     pub(crate) pkcs8: Secret,
+}
+
+impl IdentityKey {
+    pub(crate) fn load(&self) -> Result<PrivateKey, Denial> {
+        PrivateKey::load(algorithm_of(self.pkcs8.expose())?, self.pkcs8.expose())
+    }
 }
 
 impl Content for IdentityKey {
     const KIND: Kind = Kind(52);
 }
 
-/// The certificate that the CA issued for the [`IdentityKey`].
+/// The certificate that the CA issued for an [`IdentityKey`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ClusterCertificate {
     /// The certificate and the intermediate ones, in DER.
@@ -45,8 +55,10 @@ impl Content for ClusterCertificate {
 /// The cluster's certificate and trust anchor, and the key that signs its TLS handshakes.
 pub struct ClusterIdentity {
     key: PrivateKey,
+    scheme: SignatureScheme,
     certificate: ClusterCertificate,
     revision: u64,
+    previous: Option<Arc<Self>>,
 }
 
 /// Signing with the identity key failed in the cryptographic library.
@@ -76,15 +88,24 @@ impl ClusterIdentity {
         &self.certificate.status
     }
 
-    /// Signs a message that is not hashed yet: ECDSA on P-256 with SHA-256 (FIPS 186-5), in DER, as
-    /// TLS requires (`ecdsa_secp256r1_sha256`). For the handshakes of the daemon's own listeners;
-    /// no request can invoke it.
+    /// The identity from the trust anchor that is being replaced, whose clients may still connect.
+    pub fn previous(&self) -> Option<&Arc<Self>> {
+        self.previous.as_ref()
+    }
+
+    /// The scheme of its signatures.
+    pub fn scheme(&self) -> SignatureScheme {
+        self.scheme
+    }
+
+    /// Signs a message that is not hashed yet, as TLS requires. For the handshakes of the daemon's
+    /// own listeners; no request can invoke it.
     ///
     /// # Errors
     ///
     /// [`IdentityFailed`].
     pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, IdentityFailed> {
-        self.key.sign(SCHEME, message).map_err(|_| IdentityFailed)
+        self.key.sign(self.scheme, message).map_err(|_| IdentityFailed)
     }
 }
 
@@ -109,19 +130,44 @@ impl Engine {
     }
 }
 
-/// Loads the identity from the store.
+/// Returns the signature scheme of an identity key, or `None` if it can't have that algorithm.
+pub(crate) fn scheme(algorithm: KeyAlgorithm) -> Option<SignatureScheme> {
+    match algorithm {
+        KeyAlgorithm::MlDsa87 => Some(SignatureScheme::MlDsa87),
+        KeyAlgorithm::P384 => Some(SignatureScheme::EcdsaP384Sha384),
+        KeyAlgorithm::P256 => Some(SignatureScheme::EcdsaP256Sha256),
+        _ => None,
+    }
+}
+
+/// Loads the current identity from the store, with the previous one.
 pub(crate) fn load(
     store: &mut dyn Store,
     keys: &SealingKeys,
 ) -> Result<Option<ClusterIdentity>, LoadError> {
-    let Some(certificate) = read::load::<ClusterCertificate>(store, keys, SINGLETON_ID)? else {
-        return Ok(None);
-    };
     let damaged = |problem| LoadError::Damaged(format!("the cluster's identity key {problem}"));
-    let key = read::load::<IdentityKey>(store, keys, SINGLETON_ID)?
-        .ok_or_else(|| damaged("is missing"))?;
-    let key = PrivateKey::load(ALGORITHM, key.content.pkcs8.expose())
-        .map_err(|_| damaged("can't be loaded"))?;
-    let revision = certificate.version.0;
-    Ok(Some(ClusterIdentity { key, certificate: certificate.content, revision }))
+    // The keys come first, because a commit between the reads may delete a certificate's key.
+    let pairs = load_all::<IdentityKey>(store, keys)?;
+    let mut identity = None;
+    for certificate in load_all::<ClusterCertificate>(store, keys)? {
+        let pair = pairs.iter().find(|pair| pair.id == certificate.id);
+        let pair = pair.ok_or_else(|| damaged("is missing"))?;
+        let key = pair.content.load().map_err(|_| damaged("can't be loaded"))?;
+        identity = Some(ClusterIdentity {
+            scheme: scheme(key.algorithm()).ok_or_else(|| damaged("has an unknown algorithm"))?,
+            key,
+            certificate: certificate.content,
+            revision: certificate.version.0,
+            previous: identity.map(Arc::new),
+        });
+    }
+    Ok(identity)
+}
+
+fn load_all<T: Content>(
+    store: &mut dyn Store,
+    keys: &SealingKeys,
+) -> Result<Vec<PlainRecord<T>>, LoadError> {
+    let records = store.scan(T::KIND, None, None, MAX_KEYS)?;
+    records.into_iter().map(|record| read::open(keys, record)).collect()
 }

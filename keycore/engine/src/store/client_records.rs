@@ -14,10 +14,14 @@ use crate::store::records::Content;
 pub(crate) struct ClientRecord {
     pub(crate) name: ClientName,
     pub(crate) certificate: CertificateSha256,
+    pub(crate) trust_anchor: CertificateSha256,
     /// The crypto user as whom it logs in.
     pub(crate) user: UserId,
     /// The record of a removed client stays, so that its certificate can't be admitted again.
     pub(crate) is_removed: bool,
+    /// Whether its machine uses a certificate from another anchor. This one stays admitted, so that
+    /// its open connections continue.
+    pub(crate) is_replaced: bool,
 }
 
 impl Content for ClientRecord {

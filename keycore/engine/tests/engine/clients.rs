@@ -2,8 +2,8 @@
 
 use keycore_engine::{Admission, LoopLoad, Peer};
 use keycore_wire::{
-    AdmitClient, CertificateSha256, Hello, ListClients, LoginChallenge, MAX_PAGE, PeerLogin,
-    Random, RefusalCode, RemoveClient, RequireAdmission, Role, TRUST_ANCHOR_USER,
+    AdmitClient, CertificateSha256, ConfirmClient, Hello, ListClients, LoginChallenge, MAX_PAGE,
+    PeerLogin, Random, RefusalCode, RemoveClient, RequireAdmission, Role, TRUST_ANCHOR_USER,
     UserChangePassword, UserList,
 };
 
@@ -35,7 +35,8 @@ fn certificate(number: u16) -> CertificateSha256 {
 
 fn admit(number: u16) -> AdmitClient {
     let machine = format!("web{number}").parse().unwrap();
-    AdmitClient { name: machine, certificate: certificate(number), user: name("web") }
+    let trust_anchor = CertificateSha256([1; 32]);
+    AdmitClient { name: machine, certificate: certificate(number), trust_anchor, user: name("web") }
 }
 
 fn connect(replica: &Replica, peer: Peer) -> Client {
@@ -124,6 +125,35 @@ fn a_removal_holds_on_every_replica_and_is_permanent() {
     let mut similar = certificate(2);
     similar.0[31] ^= 1;
     assert_eq!(replica.engine.admission(similar), Admission::Refused);
+}
+
+#[test]
+fn a_machine_confirms_one_of_its_own_certificates() {
+    let (_world, replica, mut anchor) = key_machine();
+    for number in [3, 4] {
+        let trust_anchor = CertificateSha256([2; 32]);
+        anchor.call(&AdmitClient { name: admit(1).name, trust_anchor, ..admit(number) }).unwrap();
+    }
+    let mut states_after = |number| {
+        let mut client = web_machine(&replica, number);
+        client.call(&PeerLogin { user: name("web") }).unwrap();
+        client.call(&ConfirmClient).unwrap();
+        let list = anchor.call(&ListClients { after: None }).unwrap();
+        let state = |it: &keycore_wire::ClientInfo| match (it.is_removed, it.is_replaced) {
+            (true, _) => "removed",
+            (false, true) => "replaced",
+            (false, false) => "used",
+        };
+        list.clients.iter().map(state).collect::<Vec<_>>()
+    };
+    assert_eq!(states_after(2), ["used"; 4]);
+    assert_eq!(states_after(3), ["replaced", "used", "used", "removed"]);
+    assert_eq!(states_after(1), ["used", "used", "replaced", "removed"]);
+    assert_eq!(replica.client_of("web").refused(&ConfirmClient), RefusalCode::PermissionDenied);
+    anchor.call(&RemoveClient { name: admit(1).name }).unwrap();
+    for number in [1, 3, 4] {
+        assert_eq!(replica.engine.admission(certificate(number)), Admission::Refused);
+    }
 }
 
 #[test]

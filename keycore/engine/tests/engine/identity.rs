@@ -3,19 +3,18 @@
 
 use std::sync::atomic::Ordering;
 
+use aws_lc_rs::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
 use keycore_engine::{ClusterIdentity, LoopLoad};
 use keycore_wire::{
-    ActivateCluster, ClusterCsr, ClusterInfo, ClusterName, ClusterState, ClusterStatus,
-    InitializeBy, InitializeCluster, NewUnseal, Refusal, RefusalCode, SetClusterCertificate,
-    UnsealCluster, UnsealMethod,
+    ActivateCluster, AddClusterCertificate, ClusterCsr, ClusterCsrFor, ClusterInfo, ClusterName,
+    ClusterState, ClusterStatus, InitializeBy, InitializeCluster, KeyAlgorithm, NewUnseal, Refusal,
+    RefusalCode, SetClusterCertificate, UnsealCluster, UnsealMethod,
 };
-use p256::ecdsa::signature::Verifier;
-use p256::ecdsa::{DerSignature, VerifyingKey};
-use p256::pkcs8::DecodePublicKey;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, date_time_ymd,
 };
+use x509_parser::prelude::{FromDer, X509CertificationRequest};
 
 use crate::harness::{Client, PASSWORD, PEER, Replica, World, name, secret};
 
@@ -46,7 +45,7 @@ impl Ca {
 
     /// Returns an intermediate CA signed by this one.
     fn intermediate(&self) -> Self {
-        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ML_DSA_87).unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, "an intermediate CA");
@@ -55,9 +54,12 @@ impl Ca {
     }
 
     fn sign(&self, csr: &[u8], change: impl FnOnce(&mut CertificateParams)) -> Vec<u8> {
-        let mut csr = CertificateSigningRequestParams::from_der(&csr.into()).unwrap();
-        change(&mut csr.params);
-        csr.params.signed_by(&csr.public_key, &self.issuer).unwrap().der().to_vec()
+        let request = Request::parse(csr);
+        let mut params = CertificateParams::new(vec!["hsm.example".to_owned()]).unwrap();
+        params.distinguished_name.push(DnType::CommonName, &request.subject);
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        change(&mut params);
+        params.signed_by(&request, &self.issuer).unwrap().der().to_vec()
     }
 
     pub(crate) fn set(&self, client: &mut Client, csr: &[u8]) -> Result<ClusterStatus, Refusal> {
@@ -69,6 +71,50 @@ impl Ca {
             chain: vec![self.sign(csr, |_| {})],
             trust_anchor: self.der.clone(),
         }
+    }
+}
+
+/// A verified certification request. rcgen can't read one for an ML-DSA key.
+struct Request {
+    subject: String,
+    key: Vec<u8>,
+    signing: &'static rcgen::SignatureAlgorithm,
+    verification: &'static dyn VerificationAlgorithm,
+}
+
+impl Request {
+    fn parse(der: &[u8]) -> Self {
+        let (_, csr) = X509CertificationRequest::from_der(der).unwrap();
+        let info = &csr.certification_request_info;
+        let (signing, verification): (_, &dyn VerificationAlgorithm) =
+            match csr.signature_algorithm.algorithm.to_id_string().as_str() {
+                "1.2.840.10045.4.3.2" => {
+                    (&rcgen::PKCS_ECDSA_P256_SHA256, &signature::ECDSA_P256_SHA256_ASN1)
+                }
+                "1.2.840.10045.4.3.3" => {
+                    (&rcgen::PKCS_ECDSA_P384_SHA384, &signature::ECDSA_P384_SHA384_ASN1)
+                }
+                "2.16.840.1.101.3.4.3.19" => (&rcgen::PKCS_ML_DSA_87, &signature::ML_DSA_87),
+                other => panic!("signed with {other}"),
+            };
+        let key = info.subject_pki.subject_public_key.data.to_vec();
+        let request = Self { subject: info.subject.to_string(), key, signing, verification };
+        assert!(request.verifies(info.raw, &csr.signature_value.data));
+        request
+    }
+
+    fn verifies(&self, message: &[u8], signature: &[u8]) -> bool {
+        UnparsedPublicKey::new(self.verification, &self.key).verify(message, signature).is_ok()
+    }
+}
+
+impl PublicKeyData for Request {
+    fn der_bytes(&self) -> &[u8] {
+        &self.key
+    }
+
+    fn algorithm(&self) -> &'static rcgen::SignatureAlgorithm {
+        self.signing
     }
 }
 
@@ -87,20 +133,93 @@ fn identity(replica: &Replica) -> Option<std::sync::Arc<ClusterIdentity>> {
 }
 
 fn signs_with_key_of(replica: &Replica, csr: &[u8]) -> bool {
-    let spki = CertificateSigningRequestParams::from_der(&csr.into())
-        .unwrap()
-        .public_key
-        .subject_public_key_info();
-    let key = VerifyingKey::from_public_key_der(&spki).unwrap();
-    let signature = identity(replica).unwrap().sign(b"a handshake").unwrap();
-    key.verify(b"a handshake", &DerSignature::try_from(&*signature).unwrap()).is_ok()
+    has_key_of(&identity(replica).unwrap(), csr)
+}
+
+fn has_key_of(identity: &ClusterIdentity, csr: &[u8]) -> bool {
+    Request::parse(csr).verifies(b"a handshake", &identity.sign(b"a handshake").unwrap())
+}
+
+fn csr_for(client: &mut Client, algorithm: KeyAlgorithm) -> Vec<u8> {
+    client.call(&ClusterCsrFor { request: csr_request(), algorithm }).unwrap().der
+}
+
+fn named_ca(name: &str) -> Ca {
+    let rename = |it: &mut CertificateParams| it.distinguished_name.push(DnType::CommonName, name);
+    Ca::with(rename, &rcgen::PKCS_ML_DSA_87)
+}
+
+#[test]
+fn only_a_p256_key_is_replaced_and_only_by_its_certificate() {
+    let (_world, replica) = World::active();
+    let mut root = replica.client_of("root");
+    let ca = Ca::new();
+    let old = csr_for(&mut root, KeyAlgorithm::P256);
+    ca.set(&mut root, &old).unwrap();
+    let new = csr(&mut root);
+    assert!(signs_with_key_of(&replica, &csr_for(&mut root, KeyAlgorithm::P256)));
+    assert!(signs_with_key_of(&replica, &old));
+    ca.set(&mut root, &new).unwrap();
+    assert_eq!(identity(&replica).unwrap().scheme(), keycore_wire::SignatureScheme::MlDsa87);
+    assert!(signs_with_key_of(&replica, &csr(&mut root)));
+    assert_eq!(root.refused(&ca.certificate(&old)), RefusalCode::CertificateOfAnotherKey);
+
+    let chosen = csr_for(&mut root, KeyAlgorithm::P384);
+    ca.set(&mut root, &chosen).unwrap();
+    assert!(signs_with_key_of(&replica, &chosen) && signs_with_key_of(&replica, &csr(&mut root)));
+    let rsa = ClusterCsrFor { request: csr_request(), algorithm: KeyAlgorithm::Rsa4096 };
+    assert_eq!(root.refused(&rsa), RefusalCode::Malformed);
+}
+
+#[test]
+fn a_previous_identity_stays_until_a_certificate_is_set_without_it() {
+    let (world, first) = World::active();
+    let second = world.replica(1);
+    let mut root = first.client_of("root");
+    let old_ca = Ca::new();
+    let [new_ca, third_ca] = ["new", "third"].map(named_ca);
+    let old = csr_for(&mut root, KeyAlgorithm::P256);
+    old_ca.set(&mut root, &old).unwrap();
+    let new = csr(&mut root);
+    let add = |ca: &Ca| AddClusterCertificate(ca.certificate(&new));
+    let assert_identities = |current: &Ca, previous: Option<(&Ca, &[u8])>| {
+        second.follow();
+        for replica in [&first, &second, &world.replica(2)] {
+            let known = identity(replica).unwrap();
+            assert!(known.trust_anchor() == current.der && has_key_of(&known, &new));
+            assert_eq!(known.previous().is_some(), previous.is_some());
+            if let Some((known, (ca, csr))) = known.previous().zip(previous) {
+                assert!(known.trust_anchor() == ca.der && has_key_of(known, csr));
+                assert!(known.previous().is_none());
+            }
+        }
+    };
+    assert_eq!(root.refused(&add(&Ca::new())), RefusalCode::InvalidCertificate, "the same name");
+    // The repetition is a renewal.
+    for _ in 0..2 {
+        root.call(&add(&new_ca)).unwrap();
+        assert_identities(&new_ca, Some((&old_ca, &old)));
+    }
+    for ca in [&old_ca, &third_ca] {
+        assert_eq!(root.refused(&add(ca)), RefusalCode::WrongClusterState);
+    }
+    new_ca.set(&mut root, &new).unwrap();
+    assert_identities(&new_ca, None);
+
+    // Both identities can share a key, and a replacement can be abandoned.
+    for last in [&new_ca, &third_ca] {
+        root.call(&add(&third_ca)).unwrap();
+        assert_identities(&third_ca, Some((&new_ca, &new)));
+        last.set(&mut root, &new).unwrap();
+        assert_identities(last, None);
+    }
 }
 
 #[test]
 fn the_csr_has_the_cluster_id_and_the_requested_names() {
     let (_world, replica) = World::active();
     let mut root = replica.client_of("root");
-    let der = csr(&mut root);
+    let der = csr_for(&mut root, KeyAlgorithm::P384);
     let read = CertificateSigningRequestParams::from_der(&(&*der).into()).unwrap();
     let cluster = root.call(&ClusterInfo).unwrap().cluster.unwrap().to_string();
     let common_name = read.params.distinguished_name.get(&DnType::CommonName).unwrap();
@@ -162,7 +281,7 @@ fn an_intermediate_ca_must_be_in_the_chain() {
     let (_world, replica) = World::active();
     let mut root = replica.client_of("root");
     let csr = csr(&mut root);
-    let ca = Ca::new();
+    let ca = named_ca("the largest certificates");
     let intermediate = ca.intermediate();
     let certificate = intermediate.sign(&csr, |_| {});
     let mut set = SetClusterCertificate { chain: vec![certificate], trust_anchor: ca.der.clone() };
@@ -177,9 +296,14 @@ fn every_supported_trust_anchor_algorithm_is_accepted() {
     let (_world, replica) = World::active();
     let mut root = replica.client_of("root");
     let csr = csr(&mut root);
-    for algorithm in
-        [&rcgen::PKCS_ECDSA_P256_SHA256, &rcgen::PKCS_ECDSA_P384_SHA384, &rcgen::PKCS_RSA_SHA256]
-    {
+    for algorithm in [
+        &rcgen::PKCS_ECDSA_P256_SHA256,
+        &rcgen::PKCS_ECDSA_P384_SHA384,
+        &rcgen::PKCS_RSA_SHA256,
+        &rcgen::PKCS_ML_DSA_44,
+        &rcgen::PKCS_ML_DSA_65,
+        &rcgen::PKCS_ML_DSA_87,
+    ] {
         Ca::with(|_| {}, algorithm).set(&mut root, &csr).unwrap();
     }
     let set = Ca::with(|_| {}, &rcgen::PKCS_ED25519).certificate(&csr);
@@ -260,7 +384,7 @@ fn invalid_certificates_are_refused_and_change_nothing() {
         ("nothing", SetClusterCertificate { chain: Vec::new(), ..ca.certificate(&csr) }, Malformed),
         (
             "too long",
-            SetClusterCertificate { chain: vec![vec![0; 20_000]], ..ca.certificate(&csr) },
+            SetClusterCertificate { chain: vec![vec![0; 40_000]], ..ca.certificate(&csr) },
             Malformed,
         ),
     ];
@@ -279,7 +403,7 @@ fn the_pre_officer_sets_the_certificate_before_activation() {
     let mut officer = replica.client();
     assert_eq!(officer.refused(&csr_request()), RefusalCode::WrongClusterState);
     officer.call(&InitializeCluster).unwrap();
-    let csr = csr(&mut officer);
+    let csr = csr_for(&mut officer, KeyAlgorithm::P384);
     let ca = Ca::new();
     // This request is longer than others that a client without a login may queue.
     let intermediate = ca.intermediate().intermediate();

@@ -149,6 +149,9 @@ operations! {
     0xb4 AdmitClient           safe   -      -     change  twice  -      change - - - C - -;
     0xb5 RemoveClient          safe   -      -     change  twice  -      change - - - C - -;
     0xb6 RequireAdmission      safe   -      -     change  twice  -      change - - - C - -;
+    0xb7 ConfirmClient         safe   -      -     change  twice  -      change - - - C - -;
+    0xb8 ClusterCsrFor         safe   -      -     change  twice  -      heavy  - P A - - -;
+    0xb9 AddClusterCertificate unsafe -      -     change  twice  -      heavy  - - A - - cluster;
 
     0xc0 BindDevice            unsafe -      -     change  twice  -      change - - A - - user;
     0xc1 AdoptDeviceKey        unsafe -      -     change  twice  -      heavy  - - A - - user;

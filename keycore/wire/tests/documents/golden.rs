@@ -192,10 +192,18 @@ operations! {
     ForgetMachine (ForgetMachine { machine: 2 }) => Done (Done);
     ListClients (ListClients { after: Some(CertificateSha256([0xcc; 32])) }) => ClientPage (client_page());
     AdmitClient (AdmitClient {
-        name: "web1".parse().unwrap(), certificate: CertificateSha256([0xcd; 32]), user: "web".parse().unwrap(),
+        name: "web1".parse().unwrap(), certificate: CertificateSha256([0xcd; 32]),
+        trust_anchor: CertificateSha256([0xce; 32]), user: "web".parse().unwrap(),
     }) => Done (Done);
     RemoveClient (RemoveClient { name: "web1".parse().unwrap() }) => Done (Done);
     RequireAdmission (RequireAdmission) => Done (Done);
+    ConfirmClient (ConfirmClient) => Done (Done);
+    ClusterCsrFor (ClusterCsrFor {
+        request: ClusterCsr { names: vec![ClusterName::Dns("hsm.example".into())] }, algorithm: KeyAlgorithm::P384,
+    }) => CertificationRequest (CertificationRequest { der: vec![0x30, 0x00] });
+    AddClusterCertificate (AddClusterCertificate(SetClusterCertificate {
+        chain: vec![vec![0x30, 0x00]], trust_anchor: vec![0x30, 0x00],
+    })) => ClusterStatus (status(ClusterState::Active));
     BindDevice (BindDevice {
         user: "web".parse().unwrap(), device: Some(device()), usages: Attributes::TLS_BOUND,
     }) => Done (Done);
@@ -434,11 +442,19 @@ fn client_page() -> ClientPage {
     let client = ClientInfo {
         name: "web1".parse().unwrap(),
         certificate: CertificateSha256([0xcd; 32]),
+        trust_anchor: CertificateSha256([0xce; 32]),
         user: Some("web".parse().unwrap()),
         is_removed: false,
+        is_replaced: false,
     };
     let trust_anchor = vec![0x30, 0x00];
-    ClientPage { trust_anchor, enforced_by: Some(vec![0, 1]), clients: vec![client], more: false }
+    ClientPage {
+        trust_anchor,
+        has_previous_anchor: false,
+        enforced_by: Some(vec![0, 1]),
+        clients: vec![client],
+        more: false,
+    }
 }
 
 fn machine_list() -> MachineList {

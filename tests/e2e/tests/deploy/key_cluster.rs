@@ -1,5 +1,6 @@
 //! Follows the guide to several key machines, each with its own systemd, etcd member and network.
 
+mod anchor;
 mod network;
 mod upgrade;
 
@@ -418,7 +419,13 @@ fn each_machine_keeps_the_unseal_secret_in_its_own_tpm() {
 }
 
 /// Kills the command after each line that it has made, and calls `between`, until it succeeds.
-fn run_with_a_kill_after_each_step(keys: &Machine, line: &str, mut between: impl FnMut()) {
+fn run_with_a_kill_after_each_step(keys: &Machine, line: &str, between: impl FnMut()) {
+    let runs = repeat_with_kills(keys, line, "key machines: ", between);
+    assert!(runs > 5, "{line}: {runs}");
+}
+
+/// Kills each run after its first step, until one prints `result`. Returns the number of runs.
+fn repeat_with_kills(keys: &Machine, line: &str, result: &str, mut between: impl FnMut()) -> u8 {
     // The loop waits for the programs that the killed run has started.
     let killed = format!(
         "rm -f said; mkfifo said; setsid {line} 2>said & \
@@ -430,7 +437,7 @@ fn run_with_a_kill_after_each_step(keys: &Machine, line: &str, mut between: impl
         println!("{}", output.stdout.lines().next_back().unwrap_or_default());
         assert!(matches!(output.code, Some(0 | 137)), "{output:?}");
         between();
-        output.stdout.contains("key machines: ")
+        output.stdout.contains(result)
     });
-    assert!(runs > Some(5), "{line}: {runs:?}");
+    runs.expect(line)
 }

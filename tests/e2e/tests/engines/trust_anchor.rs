@@ -13,11 +13,15 @@ use hsm_e2e::{
 /// Creates the trust anchor, the cluster's certificate and a client's, with the commands of
 /// docs/cluster.md.
 fn issue_cluster_certificates(installation: &Installation) {
+    issue_with(installation, &[], &[]);
+}
+
+fn issue_with(installation: &Installation, anchor_options: &[&str], csr_options: &[&str]) {
     installation.initialize();
-    installation
-        .as_user("ca", &["cert", "trust-anchor", "--cn", "HSM CA", "--out", "ca.crt"])
-        .success();
-    installation.as_user("alice", "cluster csr --dns localhost --out cluster.csr").success();
+    let anchor = ["cert", "trust-anchor", "--cn", "HSM CA", "--out", "ca.crt"];
+    installation.as_user("ca", &[&anchor, anchor_options].concat()).success();
+    let csr = ["cluster", "csr", "--dns", "localhost", "--out", "cluster.csr"];
+    installation.as_user("alice", &[&csr, csr_options].concat()).success();
     let issuer = ["--issuer", "ca.crt", "--issuer-key", "trust-anchor"];
     let cluster =
         ["cert", "issue", "--csr", "cluster.csr", "--days", "365", "--out", "cluster.crt"];
@@ -56,7 +60,8 @@ fn run_remote(installation: &Installation, arguments: &[&str]) -> CommandOutput 
 fn hsm_issues_all_cluster_certificates_and_a_remote_client_signs() {
     let installation =
         Installation::start(InstallationOptions { ports: true, ..InstallationOptions::default() });
-    issue_cluster_certificates(&installation);
+    // OpenSSL 3.0 lacks ML-DSA.
+    issue_with(&installation, &["--curve", "p384"], &["--key-type", "p384"]);
     let mode = fs::metadata(installation.path("client.key")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 
@@ -106,6 +111,44 @@ fn hsm_issues_all_cluster_certificates_and_a_remote_client_signs() {
     );
     let verify = ["dgst", "-sha256", "-verify", "remote.pub", "-signature", "signature", "text"];
     openssl(&verify).success();
+}
+
+#[test]
+fn clients_of_both_anchors_connect_until_the_previous_one_is_dropped() {
+    let installation =
+        Installation::start(InstallationOptions { ports: true, ..InstallationOptions::default() });
+    issue_with(&installation, &["--curve", "p256"], &["--key-type", "p256"]);
+    let issuer = "--issuer ca-2.crt --issuer-key anchor-2";
+    let set = "cluster set-certificate --signed-certificate 2.crt --trust-anchor ca-2.crt";
+    for (user, line) in [
+        ("ca", "cert trust-anchor --label anchor-2 --cn Second --out ca-2.crt"),
+        ("alice", "cluster csr --dns localhost --out 2.csr"),
+        ("ca", &format!("cert issue --csr 2.csr {issuer} --out 2.crt")),
+        ("alice", &format!("{set} --keep-previous")),
+        ("ca", "cert client-request --cn p --key-type ml-dsa-87 --key-out new.key --out new.csr"),
+        ("ca", &format!("cert issue-client --csr new.csr {issuer} --out new.crt")),
+    ] {
+        installation.as_user(user, line).success();
+    }
+    let both = ["ca.crt", "ca-2.crt"].map(|name| fs::read(installation.path(name)).unwrap());
+    fs::write(installation.path("both.crt"), both.concat()).unwrap();
+    let connects = |engine: &str, ca: &str, client: &str| {
+        let line = format!(
+            "--engine {engine} --tls-ca {ca}.crt --tls-certificate {client}.crt \
+             --tls-key {client}.key --timeout 5 cluster info"
+        );
+        let arguments: Vec<_> = line.split(' ').collect();
+        run(&mut installation.command(&binary("hsm"), &arguments)).code == Some(0)
+    };
+    let clients = [("ca", "client"), ("both", "client"), ("both", "new"), ("ca-2", "new")];
+    for expected in [[true; 4], [false, false, true, true]] {
+        for engine in installation.addresses() {
+            hsm_e2e::wait::eventually("the engine has applied it", || {
+                clients.map(|(ca, client)| connects(&engine, ca, client)) == expected
+            });
+        }
+        installation.as_user("alice", set).success();
+    }
 }
 
 #[test]

@@ -100,6 +100,14 @@ impl NetworkIdentity for TestIdentity {
         &self.anchor
     }
 
+    fn previous(&self) -> Option<Arc<dyn NetworkIdentity>> {
+        None
+    }
+
+    fn scheme(&self) -> rustls::SignatureScheme {
+        rustls::SignatureScheme::ECDSA_NISTP256_SHA256
+    }
+
     fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
         self.key.sign(message).ok()
     }

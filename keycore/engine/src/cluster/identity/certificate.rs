@@ -4,7 +4,9 @@
 use core::time::Duration;
 
 use aws_lc_rs::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
-use keycore_wire::der::{EC_PUBLIC_KEY, RSA_ENCRYPTION, SECP256R1, SECP384R1};
+use keycore_wire::der::{
+    EC_PUBLIC_KEY, ML_DSA_44, ML_DSA_65, ML_DSA_87, RSA_ENCRYPTION, SECP256R1, SECP384R1,
+};
 use keycore_wire::{
     ClusterCertificateStatus, MAX_CLUSTER_CERTIFICATES, MAX_CLUSTER_CHAIN, RefusalCode, UnixMillis,
 };
@@ -28,8 +30,8 @@ const RSA_BITS: [usize; 3] = [2048, 3072, 4096];
 const RSA_SHA256: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0b];
 const RSA_SHA384: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0c];
 const RSA_SHA512: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0d];
-const ECDSA_SHA256: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x02];
-const ECDSA_SHA384: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x03];
+pub(super) const ECDSA_SHA256: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x02];
+pub(super) const ECDSA_SHA384: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x03];
 
 /// A valid certificate. The caller must still check that it is for the cluster's key.
 pub(super) struct ValidCertificate {
@@ -76,7 +78,21 @@ pub(super) fn key_mismatch() -> Denial {
     )
 }
 
-/// Checks that the trust anchor is a self-signed CA certificate with an RSA or EC key, and valid
+/// Returns whether two trust anchors have the same name and key. Clients ask for an anchor by its
+/// name, so it is an error if only that is the same.
+pub(super) fn is_same_ca(current: &[u8], new: &[u8]) -> Result<bool, Denial> {
+    let current = parse(current, "the current trust anchor")?;
+    let new = parse(new, "the trust anchor")?;
+    if current.subject().as_raw() != new.subject().as_raw() {
+        return Ok(false);
+    }
+    if current.public_key().raw != new.public_key().raw {
+        return Err(invalid("the new trust anchor needs another name than the current one"));
+    }
+    Ok(true)
+}
+
+/// Checks that the trust anchor is a self-signed CA certificate with a supported key, and valid
 /// now.
 fn check_trust_anchor(der: &[u8], now: Now) -> Result<(), Denial> {
     let anchor = parse(der, "the trust anchor")?;
@@ -104,8 +120,8 @@ fn check_trust_anchor(der: &[u8], now: Now) -> Result<(), Denial> {
     }
     let Some(verification_algorithm) = verification_algorithm(&anchor) else {
         return Err(invalid(
-            "the trust anchor must use RSA of 2048, 3072 or 4096 bits, or EC P-256 or P-384, \
-             and be signed with SHA-256 or stronger",
+            "the trust anchor must use ML-DSA, RSA of 2048, 3072 or 4096 bits, or EC P-256 or \
+             P-384, and be signed with SHA-256 or stronger",
         ));
     };
     UnparsedPublicKey::new(verification_algorithm, &anchor.public_key().subject_public_key.data)
@@ -136,6 +152,9 @@ fn verification_algorithm(
         (EC_PUBLIC_KEY, Some(SECP256R1), ECDSA_SHA384) => &signature::ECDSA_P256_SHA384_ASN1,
         (EC_PUBLIC_KEY, Some(SECP384R1), ECDSA_SHA256) => &signature::ECDSA_P384_SHA256_ASN1,
         (EC_PUBLIC_KEY, Some(SECP384R1), ECDSA_SHA384) => &signature::ECDSA_P384_SHA384_ASN1,
+        (ML_DSA_44, None, ML_DSA_44) => &signature::ML_DSA_44,
+        (ML_DSA_65, None, ML_DSA_65) => &signature::ML_DSA_65,
+        (ML_DSA_87, None, ML_DSA_87) => &signature::ML_DSA_87,
         _ => return None,
     })
 }

@@ -5,16 +5,15 @@ use core::net::IpAddr;
 
 use aws_lc_rs::error::Unspecified;
 use keycore_wire::der::{
-    BIT_STRING, CONTEXT_0, INTEGER, OBJECT_IDENTIFIER, OCTET_STRING, SEQUENCE, SET, UTF8_STRING,
-    element,
+    BIT_STRING, CONTEXT_0, INTEGER, ML_DSA_87, OBJECT_IDENTIFIER, OCTET_STRING, SEQUENCE, SET,
+    UTF8_STRING, element,
 };
-use keycore_wire::{ClusterName, MAX_CLUSTER_NAMES};
+use keycore_wire::{ClusterName, MAX_CLUSTER_NAMES, SignatureScheme};
 
+use super::certificate::{ECDSA_SHA256, ECDSA_SHA384};
 use crate::crypto::certification_request;
 use crate::denial::Denial;
 
-/// 1.2.840.10045.4.3.2, ecdsa-with-SHA256 (RFC 5758).
-const ECDSA_WITH_SHA256: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x02];
 /// 1.2.840.113549.1.9.14, extensionRequest (RFC 2985, section 5.4.2).
 const EXTENSION_REQUEST: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x0e];
 /// 2.5.4.3, commonName; 2.5.29.15, keyUsage; 2.5.29.17, subjectAltName; 2.5.29.37, extKeyUsage (RFC
@@ -73,6 +72,7 @@ pub(super) fn certification_request(
     subject: &str,
     names: &ValidNames<'_>,
     spki: &[u8],
+    scheme: SignatureScheme,
     sign: impl FnOnce(&[u8]) -> Result<Vec<u8>, Unspecified>,
 ) -> Result<Vec<u8>, Denial> {
     let common_name =
@@ -93,7 +93,12 @@ pub(super) fn certification_request(
     // The same check applies to the certification requests of all TLS-bound keys.
     certification_request::check(&info, spki)
         .map_err(|_| Denial::internal("the cluster's certification request is not well formed"))?;
-    let algorithm = element(SEQUENCE, &[&oid(ECDSA_WITH_SHA256)]);
+    let algorithm = match scheme {
+        SignatureScheme::MlDsa87 => ML_DSA_87,
+        SignatureScheme::EcdsaP384Sha384 => ECDSA_SHA384,
+        _ => ECDSA_SHA256,
+    };
+    let algorithm = element(SEQUENCE, &[&oid(algorithm)]);
     let signature = element(BIT_STRING, &[&[0], &sign(&info)?]);
     Ok(element(SEQUENCE, &[&info, &algorithm, &signature]))
 }

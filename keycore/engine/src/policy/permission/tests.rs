@@ -43,6 +43,7 @@ fn an_ended_session_may_only_do_what_needs_no_login() {
         (Action::ActivateCluster, true),
         (Action::UserList, false),
         (Action::ClusterCsr, false),
+        (Action::ClusterCsrFor, false),
         (Action::SetClusterCertificate, false),
         (Action::Sign, false),
     ] {

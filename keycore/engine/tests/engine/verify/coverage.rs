@@ -44,6 +44,7 @@ const NOT_MOVES: &[(&str, &str)] = &[
         "needs the engine's own uid, and root is outside the search; clients.rs tests that",
         "AdmitClient RemoveClient RequireAdmission",
     ),
+    ("changes only the records of the caller's machine; clients.rs tests that", "ConfirmClient"),
     ("replaces only the caller's own key; the searcher has approval keys", "UserRegisterKey"),
     (
         "is refused by an active, unsealed cluster",
@@ -56,7 +57,7 @@ const NOT_MOVES: &[(&str, &str)] = &[
     (
         "acts on the cluster's own keys or machines; quorum.rs tests the admins' approvals",
         "ChangeUnseal RotateClusterKey PrepareCustodians ConfirmCustodians ClusterCsr
-         SetClusterCertificate ZeroizeCluster ForgetMachine",
+         ClusterCsrFor SetClusterCertificate AddClusterCertificate ZeroizeCluster ForgetMachine",
     ),
     (
         "needs a device, and keys in devices are outside the search",

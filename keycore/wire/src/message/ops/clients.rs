@@ -27,6 +27,8 @@ pub struct ClientPage {
     /// the cluster has a certificate.
     #[serde(with = "serde_bytes")]
     pub trust_anchor: Vec<u8>,
+    /// Whether the engines also accept the clients of the anchor that this one replaces.
+    pub has_previous_anchor: bool,
     /// The machines whose engines have confirmed that they refuse all other clients. It is `None`
     /// before [`RequireAdmission`].
     pub enforced_by: Option<Vec<u16>>,
@@ -43,10 +45,14 @@ pub struct ClientInfo {
     pub name: ClientName,
     /// Its certificate.
     pub certificate: CertificateSha256,
+    /// The certificate of its issuer.
+    pub trust_anchor: CertificateSha256,
     /// The crypto user as whom it logs in; `None` if that user was deleted.
     pub user: Option<UserName>,
     /// Whether it was removed, which is permanent.
     pub is_removed: bool,
+    /// Whether its machine has confirmed that it uses a certificate from another anchor.
+    pub is_replaced: bool,
 }
 
 /// Lets the holder of a client certificate connect, and log in as a crypto user without a password.
@@ -56,8 +62,10 @@ pub struct ClientInfo {
 pub struct AdmitClient {
     /// The name of its machine, for audit records and for [`RemoveClient`].
     pub name: ClientName,
-    /// Its certificate, which the trust anchor must have issued.
+    /// Its certificate.
     pub certificate: CertificateSha256,
+    /// The certificate of its issuer.
+    pub trust_anchor: CertificateSha256,
     /// The crypto user.
     pub user: UserName,
 }
@@ -93,7 +101,13 @@ impl Described for RemoveClient {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct RequireAdmission;
 
+/// Records that the caller's machine has installed the certificate of this connection. Its
+/// certificates from another anchor count as replaced, and others from the same anchor are removed.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ConfirmClient;
+
 describe_without_details! {
+    ConfirmClient => Done;
     ListClients => ClientPage;
     RequireAdmission => Done;
 }

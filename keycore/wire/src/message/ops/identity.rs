@@ -5,6 +5,7 @@ use core::net::IpAddr;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_bytes::ByteBuf;
 
+use crate::algorithm::KeyAlgorithm;
 use crate::list::at_most;
 use crate::message::description::{
     Approved, AuditDescription, Described, Target, TextBuilder, describe_without_details,
@@ -18,8 +19,9 @@ pub const MAX_CLUSTER_NAMES: usize = 32;
 /// Maximum number of certificates in the cluster's chain.
 pub const MAX_CLUSTER_CHAIN: usize = 8;
 
-/// Maximum total size of the chain and the trust anchor, in bytes of DER.
-pub const MAX_CLUSTER_CERTIFICATES: usize = 16 * 1024;
+/// Maximum total size of the chain and the trust anchor, in bytes of DER. That is room for four
+/// certificates of ML-DSA-87.
+pub const MAX_CLUSTER_CERTIFICATES: usize = 32 * 1024;
 
 /// A name by which clients reach the engines: a subject alternative name (RFC 5280, section
 /// 4.2.1.6).
@@ -31,14 +33,23 @@ pub enum ClusterName {
     Ip(IpAddr),
 }
 
-/// Returns a certification request for the cluster's identity key, which the first call generates.
-/// Before the cluster is active, anyone who can open the socket may call it; afterwards only an
-/// admin.
+/// Returns a certification request for the cluster's identity key. If there is none, or only one on
+/// P-256, it generates an ML-DSA-87 key, which stays unused until it has a certificate. Before the
+/// cluster is active, anyone who can open the socket may call it; afterwards only an admin.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ClusterCsr {
     /// The names for the certificate; at most [`MAX_CLUSTER_NAMES`].
     #[serde(deserialize_with = "at_most::<MAX_CLUSTER_NAMES, _, _>")]
     pub names: Vec<ClusterName>,
+}
+
+/// Like [`ClusterCsr`], for a key of the given algorithm.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ClusterCsrFor {
+    /// The names for the certificate.
+    pub request: ClusterCsr,
+    /// ML-DSA-87, P-384 or P-256.
+    pub algorithm: KeyAlgorithm,
 }
 
 /// A request for a certificate, signed inside the engine.
@@ -87,6 +98,25 @@ impl Approved for SetClusterCertificate {
     }
 }
 
+/// Like [`SetClusterCertificate`], but the identity from another trust anchor stays as the previous
+/// one. The engines then accept the clients of both anchors.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct AddClusterCertificate(pub SetClusterCertificate);
+
+impl Described for AddClusterCertificate {
+    type Reply = ClusterStatus;
+
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        self.0.about(reply)
+    }
+}
+
+impl Approved for AddClusterCertificate {
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        self.0.approval(builder)
+    }
+}
+
 /// Summary of the cluster's certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterCertificateStatus {
@@ -108,4 +138,5 @@ fn deserialize_chain<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<V
 
 describe_without_details! {
     ClusterCsr => CertificationRequest;
+    ClusterCsrFor => CertificationRequest;
 }

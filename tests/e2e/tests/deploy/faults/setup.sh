@@ -88,7 +88,7 @@ EOF
 serve hsm-engine ca/engine.toml
 retry test -e run/engine/engine-0.pid
 hsm cluster init
-hsm cluster csr --dns localhost --ip 127.0.0.1 --out ca/cluster.csr
+hsm cluster csr --dns localhost --ip 127.0.0.1 --key-type p384 --out ca/cluster.csr
 sign cluster serverAuth
 hsm cluster set-certificate --signed-certificate ca/cluster.pem --trust-anchor ca/root.pem
 hsm cluster activate --admin admin --new-password-file client/password

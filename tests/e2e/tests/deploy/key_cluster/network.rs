@@ -43,6 +43,12 @@ impl Network {
 
     /// Sets up keys1 with backups, and web1 with a site.
     pub(super) fn first_key_machine(&self) -> Machine {
+        let keys = self.boot_first_key_machine();
+        join_web_machine(&keys, "web1", &self.web1);
+        keys
+    }
+
+    pub(super) fn boot_first_key_machine(&self) -> Machine {
         let keys = self.boot_keys(1);
         let created = keys.run("hsm backup keygen --out identity.txt").success();
         let recipient = created.split('"').find(|word| word.starts_with("age1")).unwrap();
@@ -52,7 +58,6 @@ impl Network {
         );
         write(&keys, ANSWERS, &answers);
         keys.run(&format!("{SETUP} --engines-only")).success();
-        join_web_machine(&keys, "web1", &self.web1);
         keys
     }
 

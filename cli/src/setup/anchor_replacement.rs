@@ -1,0 +1,94 @@
+//! Replaces a key machine's P-256 trust anchor while its web machines keep serving.
+//!
+//! One run of `hsm setup --engines-only` adds the new anchor beside the old one. Each web machine
+//! then joins with a new file, and a later run drops the old anchor. The store has all progress.
+
+use hsm_certs::{Certificate, to_pem};
+use keycore_wire::{AddClusterCertificate, KeyAlgorithm, RefusalCode, SetClusterCertificate};
+
+use super::clients::{self, Clients};
+use super::files;
+use super::key_machine::KeyMachine;
+use crate::error::CliError;
+
+/// The label of the new anchor's key.
+const LABEL: &str = "trust-anchor-2";
+
+/// The files for a change that needs approvals.
+const NEXT_ANCHOR: &str = "/etc/hsm-engine/next-trust-anchor.pem";
+const NEXT_CERTIFICATE: &str = "/etc/hsm-engine/next-certificate.pem";
+
+/// Takes the next step, if there is one. A failure is only a warning, because the machine works.
+pub(super) fn advance(machine: &KeyMachine<'_>, clients: &Clients<'_>) {
+    if let Err(error) = try_advance(machine, clients) {
+        let advice = error.advice().map(|advice| format!("; {advice}")).unwrap_or_default();
+        machine.anchor.report.warn(format_args!(
+            "the P-256 trust anchor is no longer recommended, and is NOT replaced yet: \
+             {error}{advice}"
+        ));
+    }
+}
+
+fn try_advance(machine: &KeyMachine<'_>, clients: &Clients<'_>) -> Result<(), CliError> {
+    let KeyMachine { cluster, anchor, answers } = machine;
+    let list = clients.list()?;
+    let current = Certificate::from_pem(&list.trust_anchor)?;
+    // An operator's own CA is replaced by hand.
+    let Some(algorithm) = anchor.algorithm(&current)? else { return Ok(()) };
+    let is_old = algorithm == KeyAlgorithm::P256;
+    if !is_old && !list.has_previous_anchor {
+        return Ok(());
+    }
+    let waiting =
+        if is_old { clients::admitted_names(&list) } else { clients::with_previous_anchor(&list) };
+    if is_old || waiting.is_empty() {
+        clients.check_all_are_current()?;
+        anchor.report.note("replacing the P-256 trust anchor by ML-DSA-87 needs the admin");
+        let admin = answers.admin();
+        cluster.as_password_user(&admin, admin.password()?, |session| {
+            let new = if is_old { anchor.create(LABEL)? } else { current };
+            let request = anchor.cluster_certificate(session, &new)?;
+            let (outcome, option) = if waiting.is_empty() {
+                (session.borrow_mut().call(&request), "")
+            } else {
+                let request = AddClusterCertificate(request.clone());
+                (session.borrow_mut().call(&request), " --keep-previous")
+            };
+            match outcome.map_err(CliError::from) {
+                Err(error) if error.is_refusal(RefusalCode::QuorumRequired) => {
+                    save_for_approval(&request, option)
+                }
+                outcome => outcome.map(drop),
+            }
+        })?;
+        anchor.check_is_trusted()?;
+        anchor.report.created("the cluster's certificate");
+    }
+    if waiting.is_empty() {
+        anchor.report.warn("the P-256 trust anchor is replaced: create a backup now");
+    } else {
+        anchor.report.warn(format_args!(
+            "the engines still accept the P-256 trust anchor, for {}. Upgrade each, run hsm setup \
+             --add-proxy with its name, and --join there. Then run this command again",
+            waiting.join(", ")
+        ));
+    }
+    Ok(())
+}
+
+/// Saves a request that needs approvals, and fails with the command that submits it.
+fn save_for_approval(request: &SetClusterCertificate, option: &str) -> Result<(), CliError> {
+    for (path, der) in [(NEXT_ANCHOR, &request.trust_anchor), (NEXT_CERTIFICATE, &request.chain[0])]
+    {
+        files::replace(path.as_ref(), to_pem("CERTIFICATE", der).as_bytes(), files::PUBLIC)?;
+    }
+    Err(CliError::setup(
+        CliError::REFUSED,
+        "the change needs the approval of other admins",
+        format!(
+            "run hsm --user ADMIN cluster set-certificate{option} --signed-certificate \
+             {NEXT_CERTIFICATE} --trust-anchor {NEXT_ANCHOR} as in docs/quorum.md, and then this \
+             command again"
+        ),
+    ))
+}
