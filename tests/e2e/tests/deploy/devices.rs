@@ -1,6 +1,7 @@
 //! From `hsm setup --device` to a page, with each kind of device; and `hsm setup --unseal`.
 
 use hsm_e2e::{Machine, tool, wait};
+use hsm_hosts::device::{TOKEN, TestDevice};
 use serde_json::{Value, json};
 
 use crate::key_machine::{add_proxy, boot_key_machine};
@@ -389,6 +390,47 @@ fn a_key_machine_uses_a_device_and_offers_the_tpm() {
     let objects =
         keys.run(&format!("{SOFTHSM_CONF} {count} --token-label prod --login --pin {PIN}"));
     assert_eq!(objects.success().matches("Private Key").count(), 1);
+}
+
+#[test]
+#[ignore = "needs privileged, systemd, iproute2, python3, softhsm"]
+fn setup_falls_back_to_p256_only_if_the_device_refuses_p384() {
+    const CKR_DEVICE_ERROR: u32 = 0x30;
+    const CKR_CURVE_NOT_SUPPORTED: u32 = 0x140;
+    let device = TestDevice::test_token();
+    let machine = prepare(machine_without_systemd());
+    let [directory, pin] = [device.path(""), device.pin_file()].map(|it| it.display().to_string());
+    let module = "/usr/local/bin/libtest_token.so";
+    let install = format!("install {} {module}; cp {pin} /root/pin", device.module().display());
+    machine.run(&format!("{install}; chown -R hsm-device-link {directory}")).success();
+    let mut options =
+        format!("--device 'pkcs11:token={TOKEN}?module-path={module}' --pin-file /root/pin");
+    for (name, value) in device.env() {
+        options += &format!(" --device-env {name}={value}");
+    }
+    let site_key = || {
+        let info = machine.run(&format!("{WEB} --output json key info www.example.org"));
+        info.json()["data"]["algorithm"].take()
+    };
+    let remove_key = |code: u32| {
+        machine.run(&format!("{WEB} key set-attribute www.example.org --label {code}")).success();
+        machine.run("rm /etc/hsm-proxy/www.example.org.pem").success();
+        device.faults(&format!("C_GenerateKeyPair fail {code} once"));
+    };
+    set_up(&machine, &options);
+    assert_eq!(site_key(), "p384");
+
+    remove_key(CKR_DEVICE_ERROR);
+    wait::eventually("setup succeeds", || machine.run(SETUP).code == Some(0));
+    assert_eq!(site_key(), "p384");
+
+    remove_key(CKR_CURVE_NOT_SUPPORTED);
+    let report = set_up(&machine, "").to_string();
+    assert!(report.contains("P-256, which is no longer recommended"), "{report}");
+    assert_served_by_device(&machine, "ECDSA");
+    machine.run("rm /etc/hsm-proxy/www.example.org.pem").success();
+    set_up(&machine, "");
+    assert_eq!(site_key(), "p256");
 }
 
 #[test]
