@@ -4,7 +4,7 @@ mod anchor;
 mod network;
 mod upgrade;
 
-use hsm_e2e::{CommandOutput, Machine, tool, wait};
+use hsm_e2e::{CommandOutput, KeyInventory, Machine, tool, wait};
 use serde_json::json;
 
 use crate::acme::LogOnFailure;
@@ -77,6 +77,12 @@ fn the_guide_grows_to_three_replaces_the_first_and_shrinks_under_load() {
         let transcript = follow_block(block.split_once("```").unwrap().0, machines, ANSWERS);
         assert!(transcript.contains("Any 1 of the 3 may fail"), "{transcript}");
         follow("## Upgrades", machines, ANSWERS);
+        let mut inventory = KeyInventory::default();
+        for machine in [keys1, keys2, keys3, web1, web2] {
+            inventory.add_machine(machine);
+        }
+        inventory.add_engines_of(keys3, "/root/admin.password");
+        inventory.assert_recommended(&[("www.example.org", "the test imports its own site key")]);
         assert_etcd_refuses_web_machines(web1, keys3);
         for web in [web1, web2] {
             await_discovery(web, 3);

@@ -2,7 +2,7 @@
 //!
 //! The key machine has its own network. The web machines share one, so the second gets other ports.
 
-use hsm_e2e::{CommandOutput, Machine, tool, wait};
+use hsm_e2e::{CommandOutput, KeyInventory, Machine, tool, wait};
 use serde_json::{Value, json};
 
 use crate::acme::{LogOnFailure, await_success, start_ca};
@@ -190,6 +190,13 @@ fn the_guide_leads_through_setup_removal_and_restore() {
     await_sites();
 
     keys.follow_doc_section(&[BACKUP_PAGE], "## Configure backups", &[]);
+    keys.run(&format!("umask 077; echo '{TYPED}' >/run/admin.password")).success();
+    let mut inventory = KeyInventory::default();
+    for (_, machine) in machines {
+        inventory.add_machine(machine);
+    }
+    inventory.add_engines_of(&keys, "/run/admin.password");
+    inventory.assert_recommended(&[("CN=Pebble", "the ACME CA chooses its own keys")]);
     assert_a_copy_yields_no_key(web1, web2);
     assert_no_loss(web2, &[8443], || assert_a_copy_locks_nobody_out(web2, &keys));
     let is_shared = || is_resumed(web1, 8443, 443);
