@@ -8,15 +8,16 @@ use std::time::Duration;
 
 use http::header::{HeaderName, LOCATION};
 use http::{Method, StatusCode};
-use keycore_wire::{AcmePayload, AcmeText, InvalidName, SignAcme, SignatureScheme};
+use keycore_wire::{AcmeJwk, AcmePayload, AcmeText, InvalidName, SignAcme};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 use zeroize::Zeroizing;
 
-use super::account_key::AccountKey;
+use super::account_key::{AccountKey, KeyKind};
 use super::directory::Directory;
 use super::error::AcmeError;
 use super::https::{HttpsClient, Reply};
+use super::jws::Jws;
 use super::{jws, on_blocking_thread, with_file};
 use crate::config::{AcmeSettings, AcmeUrl};
 use crate::signing::CertificateKeys;
@@ -94,6 +95,13 @@ impl Account {
     }
 }
 
+/// The URLs of the account that was used last, and of the one that the operator has accepted.
+#[derive(Clone, Copy)]
+pub(super) struct KnownUrls<'a> {
+    pub(super) last: &'a AcmeText,
+    pub(super) accepted: &'a AcmeText,
+}
+
 /// Finds and registers the account at a CA, and changes its key (RFC 8555, section 7.3).
 pub(super) struct Registrar<'a> {
     pub(super) settings: &'a AcmeSettings,
@@ -103,20 +111,43 @@ pub(super) struct Registrar<'a> {
 }
 
 impl Registrar<'_> {
-    /// Returns the account of the restricted key, or else that of the unrestricted one.
+    /// Returns the account of the best key that has one.
+    ///
+    /// An intruder can create a successor, or register a key that has given its account away. So
+    /// between these two keys, the accepted account wins.
+    pub(super) async fn find(
+        &self,
+        known: Option<KnownUrls<'_>>,
+    ) -> Result<Option<Account>, AcmeError> {
+        let last = known.map(|urls| urls.last);
+        let is_accepted = |account: &Account| known.is_none_or(|it| *it.accepted == account.url);
+        let successor = match self.find_among(&[KeyKind::Successor], last).await {
+            Ok(Some(account)) if is_accepted(&account) => return Ok(Some(account)),
+            other => other,
+        };
+        let earlier = self.find_among(&[KeyKind::Restricted, KeyKind::Unrestricted], last).await;
+        match (successor, earlier) {
+            (_, Ok(Some(account))) if is_accepted(&account) => Ok(Some(account)),
+            (Ok(None), earlier) => earlier,
+            (successor, _) => successor,
+        }
+    }
+
+    /// Returns the account of the first of these keys that has one.
     ///
     /// This needs no external binding, whose MAC key may be valid for only one account, or may have
     /// expired or been deleted. If the CA answers no lookup without one, this tries the
     /// `known` URL.
-    pub(super) async fn find(
+    async fn find_among(
         &self,
+        kinds: &[KeyKind],
         known: Option<&AcmeText>,
     ) -> Result<Option<Account>, AcmeError> {
         let mut refusal = None;
-        for is_restricted in [true, false] {
+        for &kind in kinds {
             let keys = Arc::clone(self.keys);
             let label = self.settings.account_key.clone();
-            let key = on_blocking_thread(move || AccountKey::find(&*keys, &label, is_restricted));
+            let key = on_blocking_thread(move || AccountKey::find(&*keys, &label, kind));
             let Some(key) = key.await? else { continue };
             match self.new_account(key.clone(), &AcmePayload::FindAccount).await {
                 Err(it) if it.is("accountDoesNotExist") => continue,
@@ -142,8 +173,10 @@ impl Registrar<'_> {
         let settings = self.settings;
         let keys = Arc::clone(self.keys);
         let label = settings.account_key.clone();
-        let key =
-            on_blocking_thread(move || AccountKey::find_or_generate(&*keys, &label, true)).await?;
+        let key = on_blocking_thread(move || {
+            AccountKey::find_or_generate(&*keys, &label, KeyKind::Successor)
+        })
+        .await?;
         let mut binding = None;
         if let (Some(kid), Some(path)) = (&settings.eab_kid, &settings.eab_key_file) {
             let file = path.clone();
@@ -161,20 +194,36 @@ impl Registrar<'_> {
         Ok(account)
     }
 
-    /// Asks the CA at `url` to move an account from an unrestricted key to `new`.
+    /// Asks the CA at `url` to move an account to the key `new`.
     pub(super) async fn roll_over(
         &self,
         url: &AcmeUrl,
         account: &Account,
         new: AccountKey,
     ) -> Result<(), AcmeError> {
-        let payload = AcmePayload::TakeAccount { old_key: account.key().jwk };
-        let inner = self.signer(new).sign(url, None, Some(&account.url), &payload).await?;
-        let sign = |nonce| {
-            let message = jws::key_change(&account.url, &nonce, &url.to_string(), &inner);
-            account.signer.sign_message(message, None)
+        let old = account.key();
+        let payload = AcmePayload::take_account(old.jwk);
+        let new = self.signer(new);
+        let inner = new.sign(url, None, Some(&account.url), &payload).await?;
+        let outcome = if old.is_restricted() {
+            let (AcmeJwk::P256(old_key), AcmeJwk::P384(new_key), Ok(signature)) =
+                (old.jwk, new.key.jwk, inner.signature.try_into())
+            else {
+                return Err(AcmeError::WrongKey(new.key.label.into()));
+            };
+            let successor = new.key.id;
+            account
+                .send(url, &AcmePayload::GiveAccount { old_key, successor, new_key, signature })
+                .await
+        } else {
+            let sign = |nonce| {
+                let message =
+                    jws::key_change(&old.jwk, &account.url, &nonce, &url.to_string(), &inner);
+                account.signer.sign_message(message, None)
+            };
+            account.signer.post(url, sign).await
         };
-        match account.signer.post(url, sign).await {
+        match outcome {
             // step-ca lists the URL without implementing it.
             Err(it) if it.status() == Some(StatusCode::NOT_IMPLEMENTED) => {
                 Err(AcmeError::NoKeyChange)
@@ -235,14 +284,14 @@ impl RequestSigner {
     }
 
     /// Posts the body that `sign` returns for a nonce.
-    async fn post<F: Future<Output = Result<Vec<u8>, AcmeError>>>(
+    async fn post<F: Future<Output = Result<Jws, AcmeError>>>(
         &self,
         url: &AcmeUrl,
         sign: impl Fn(AcmeText) -> F,
     ) -> Result<Reply, AcmeError> {
         let mut last = None;
         for _ in 0..MAX_NONCE_ATTEMPTS {
-            let body = sign(self.nonce().await?).await?;
+            let body = sign(self.nonce().await?).await?.serialize();
             let reply = self.https.request(Method::POST, url, Some(body)).await?;
             *self.nonce.lock().await = nonce_of(&reply);
             match reply.success() {
@@ -268,11 +317,11 @@ impl RequestSigner {
         nonce: Option<AcmeText>,
         account: Option<&AcmeText>,
         payload: &AcmePayload,
-    ) -> Result<Vec<u8>, AcmeError> {
+    ) -> Result<Jws, AcmeError> {
         let url = field(&url.to_string())?;
         let request = SignAcme::new(self.key.id, url, nonce, account.cloned(), payload.clone());
         let message = request.signing_input(&self.key.jwk).expect("the header suits the payload");
-        self.sign_message(message, self.key.is_restricted.then_some(request)).await
+        self.sign_message(message, self.key.is_restricted().then_some(request)).await
     }
 
     /// Returns the JWS of `message`. For a restricted key, the engine writes it from `fields`.
@@ -280,15 +329,15 @@ impl RequestSigner {
         &self,
         message: String,
         fields: Option<SignAcme>,
-    ) -> Result<Vec<u8>, AcmeError> {
+    ) -> Result<Jws, AcmeError> {
         let keys = Arc::clone(&self.keys);
-        let AccountKey { id, label, .. } = self.key.clone();
+        let AccountKey { id, label, jwk, .. } = self.key.clone();
         on_blocking_thread(move || {
             let signature = match fields {
                 Some(fields) => keys.sign_acme(&fields)?,
-                None => keys.sign(id, SignatureScheme::EcdsaP256Sha256, message.as_bytes())?,
+                None => keys.sign(id, jwk.scheme(), message.as_bytes())?,
             };
-            jws::serialize(&message, &signature).ok_or_else(|| AcmeError::WrongKey(label.into()))
+            Jws::new(&jwk, &message, &signature).ok_or_else(|| AcmeError::WrongKey(label.into()))
         })
         .await
     }

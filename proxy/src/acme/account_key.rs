@@ -1,11 +1,15 @@
 //! Finds and generates the keys of ACME accounts.
 //!
 //! An unrestricted key has the label `acme.account-key`, and a restricted one a label derived from
-//! it. Both exist after a key rollover, because the old key may have accounts at other CAs.
+//! it. A restricted P-256 key may have a P-384 successor. A key rollover keeps the old key, which
+//! may have accounts at other CAs.
 
 use std::sync::Arc;
 
-use keycore_wire::{AcmeJwk, Attribute, KeyAlgorithm, KeyId, KeyLabel, PublicKeyReply};
+use keycore_client::Error;
+use keycore_wire::{
+    AcmeJwk, Attribute, Attributes, KeyAlgorithm, KeyId, KeyLabel, KeyTemplate, PublicKeyReply,
+};
 
 use super::error::AcmeError;
 use super::{fingerprint, jws};
@@ -22,42 +26,116 @@ pub(super) struct AccountKey {
     pub(super) thumbprint: Arc<str>,
     /// Whether no copy of the key can exist outside the engines.
     pub(super) is_confined: bool,
-    /// Whether it signs with `SignAcme`, which the engines refuse for an unrestricted key.
-    pub(super) is_restricted: bool,
+    is_in_device: bool,
+    pub(super) kind: KeyKind,
 }
 
 impl AccountKey {
-    /// Finds the restricted or the unrestricted key for the `configured` label. Blocks.
+    /// Finds the key of this kind for the `configured` label. Blocks.
     pub(super) fn find(
         keys: &dyn CertificateKeys,
         configured: &KeyLabel,
-        is_restricted: bool,
+        kind: KeyKind,
     ) -> Result<Option<Self>, AcmeError> {
-        let label = if is_restricted { &restricted_label(configured)? } else { configured };
-        keys.find(label)?.map(|key| Self::from_public_key(key, is_restricted)).transpose()
+        let label = match kind {
+            KeyKind::Unrestricted => configured.clone(),
+            KeyKind::Restricted => restricted_label(configured)?,
+            KeyKind::Successor => match keys.find(&restricted_label(configured)?)? {
+                Some(old) if old.info.algorithm == KeyAlgorithm::P256 => {
+                    old.info.acme_successor_label()
+                }
+                _ => return Ok(None),
+            },
+        };
+        keys.find(&label)?.map(|key| Self::from_public_key(key, kind)).transpose()
     }
 
-    /// Returns the preferred key, or else the other one, or else a new one. Blocks.
+    /// Returns the preferred key, or else the best other one, or else a new one. Blocks.
     pub(super) fn find_or_generate(
         keys: &dyn CertificateKeys,
         configured: &KeyLabel,
-        prefers_restricted: bool,
+        preferred: KeyKind,
     ) -> Result<Self, AcmeError> {
-        for is_restricted in [prefers_restricted, !prefers_restricted] {
-            if let Some(key) = Self::find(keys, configured, is_restricted)? {
+        let others = KeyKind::BEST_FIRST.into_iter().filter(|kind| *kind != preferred);
+        for kind in [preferred].into_iter().chain(others) {
+            if let Some(key) = Self::find(keys, configured, kind)? {
                 return Ok(key);
             }
         }
-        Self::generate_restricted(keys, configured)
+        let label = restricted_label(configured)?;
+        let key = match generate_p384(keys, &label)? {
+            Generated::Key(key) => *key,
+            Generated::Unavailable(reason) => {
+                tracing::warn!(%label, %reason, "the account key is P-256, which is no longer \
+                    recommended");
+                keys.make_account_key(&label, KeyAlgorithm::P256)?
+            }
+        };
+        Self::from_public_key(key, KeyKind::Restricted)
     }
 
-    /// Returns the restricted key, which is generated unless it exists. Blocks.
-    pub(super) fn generate_restricted(
+    /// Returns the key to which this key's account should move, and generates it if necessary.
+    /// Blocks.
+    pub(super) fn replacement(
+        &self,
         keys: &dyn CertificateKeys,
         configured: &KeyLabel,
-    ) -> Result<Self, AcmeError> {
-        let key = keys.make_account_key(&restricted_label(configured)?)?;
-        Self::from_public_key(key, true)
+    ) -> Result<Replacement, AcmeError> {
+        let leaves_device = || AcmeError::AccountLeavesDevice(self.label.clone());
+        if self.is_in_device && !generates_in_device(keys)? {
+            return Err(leaves_device());
+        }
+        let label = restricted_label(configured)?;
+        let mut key = keys.find(&label)?;
+        let mut kind = KeyKind::Restricted;
+        let mut p256_reason = None;
+        let missing = match &key {
+            None => Some((label.clone(), KeyKind::Restricted)),
+            Some(old) if old.info.algorithm == KeyAlgorithm::P256 => {
+                Some((old.info.acme_successor_label(), KeyKind::Successor))
+            }
+            Some(_) => None,
+        };
+        if let Some((new_label, new_kind)) = missing {
+            match generate_p384(keys, &new_label)? {
+                Generated::Key(new) => (key, kind) = (Some(*new), new_kind),
+                Generated::Unavailable(reason) => p256_reason = Some(reason),
+            }
+        }
+        let key = match key {
+            Some(key) => key,
+            None => keys.make_account_key(&label, KeyAlgorithm::P256)?,
+        };
+        let key = Self::from_public_key(key, kind)?;
+        if self.is_in_device && !key.is_in_device {
+            return Err(leaves_device());
+        }
+        Ok(Replacement { key: (key.id != self.id).then_some(key), p256_reason })
+    }
+
+    /// Whether it signs with `SignAcme`, which the engines refuse for an unrestricted key.
+    pub(super) fn is_restricted(&self) -> bool {
+        self.kind != KeyKind::Unrestricted
+    }
+
+    /// Whether there is no better key for its accounts.
+    pub(super) fn is_final(&self) -> bool {
+        self.is_restricted() && !self.is_old()
+    }
+
+    fn is_old(&self) -> bool {
+        matches!(self.jwk, AcmeJwk::P256(_))
+    }
+
+    /// Returns a note if the key's type is no longer recommended.
+    pub(super) fn old_type_note(&self) -> Option<String> {
+        self.is_old().then(|| {
+            format!(
+                "keys that are no longer recommended: the ACME account key {} (p256). Once all \
+                 engines and proxies are upgraded, run `hsm-proxy acme restrict`",
+                self.label
+            )
+        })
     }
 
     /// Returns the warning about an account key that may exist outside the engines.
@@ -71,7 +149,7 @@ impl AccountKey {
 
     /// Returns a warning if the key signs any request.
     pub(super) fn unrestricted_warning(&self) -> Option<String> {
-        (!self.is_restricted).then(|| {
+        (!self.is_restricted()).then(|| {
             format!(
                 "acme: the account key {} is not restricted, so an intruder in the proxy could get \
                  certificates for any key. Once all engines and proxies are upgraded, run \
@@ -81,19 +159,82 @@ impl AccountKey {
         })
     }
 
-    fn from_public_key(key: PublicKeyReply, is_restricted: bool) -> Result<Self, AcmeError> {
+    fn from_public_key(key: PublicKeyReply, kind: KeyKind) -> Result<Self, AcmeError> {
         let PublicKeyReply { info, spki } = key;
         let is_confined = info.is_confined();
-        if info.algorithm != KeyAlgorithm::P256 {
+        let is_in_device = info.is_confined_to_device();
+        let Some(jwk) = AcmeJwk::from_spki(&spki) else {
             return Err(AcmeError::AccountKeyType(info.label));
-        }
-        let is_usable = info.attributes.has(Attribute::Sign) && (is_confined || !is_restricted);
-        let Some(jwk) = AcmeJwk::from_spki(&spki).filter(|_| is_usable) else {
-            return Err(AcmeError::WrongKey(info.label.into()));
         };
+        if !info.attributes.has(Attribute::Sign) || !(is_confined || kind == KeyKind::Unrestricted)
+        {
+            return Err(AcmeError::WrongKey(info.label.into()));
+        }
         let thumbprint = jws::thumbprint(&jwk).into();
-        Ok(Self { id: info.id, label: info.label, jwk, thumbprint, is_confined, is_restricted })
+        Ok(Self {
+            id: info.id,
+            label: info.label,
+            jwk,
+            thumbprint,
+            is_confined,
+            is_in_device,
+            kind,
+        })
     }
+}
+
+/// The keys that one `acme.account-key` can have.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeyKind {
+    /// An imported or older key, which signs any request.
+    Unrestricted,
+    Restricted,
+    /// The restricted P-384 key that replaces a restricted P-256 key.
+    Successor,
+}
+
+impl KeyKind {
+    const BEST_FIRST: [Self; 3] = [Self::Successor, Self::Restricted, Self::Unrestricted];
+}
+
+/// The best key that an account can get.
+pub(super) struct Replacement {
+    /// `None` if the account has it already.
+    pub(super) key: Option<AccountKey>,
+    /// The reason why it is a P-256 key.
+    pub(super) p256_reason: Option<String>,
+}
+
+enum Generated {
+    Key(Box<PublicKeyReply>),
+    Unavailable(String),
+}
+
+/// Returns the restricted key with this label, which is generated unless it exists. Such a key
+/// can't be deleted, so this first makes sure that the engines can use it. Blocks.
+fn generate_p384(keys: &dyn CertificateKeys, label: &KeyLabel) -> Result<Generated, Error> {
+    if !keys.supports_p384_accounts()? {
+        return Ok(Generated::Unavailable("not all engines are upgraded".to_owned()));
+    }
+    match keys.make_account_key(label, KeyAlgorithm::P384) {
+        Ok(key) => Ok(Generated::Key(Box::new(key))),
+        Err(error) if hsm_certs::is_key_type_refused(&error) => {
+            Ok(Generated::Unavailable(error.to_string()))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether the user's new signing keys are in a device. Only admins can list bindings, and an
+/// account key can't be deleted, so this generates a temporary key. Blocks.
+fn generates_in_device(keys: &dyn CertificateKeys) -> Result<bool, Error> {
+    let label = "hsm-proxy-acme-temporary".parse().expect("a valid label");
+    if let Some(left_over) = keys.find(&label)? {
+        keys.delete(left_over.info.id)?;
+    }
+    let key = keys.make(KeyAlgorithm::P256, KeyTemplate::new(label, Attributes::SIGN))?;
+    keys.delete(key.info.id)?;
+    Ok(key.info.is_confined_to_device())
 }
 
 fn restricted_label(configured: &KeyLabel) -> Result<KeyLabel, AcmeError> {

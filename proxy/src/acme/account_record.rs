@@ -7,7 +7,8 @@ use std::sync::Arc;
 use keycore_wire::{AcmeText, GivenId, GivenLabel, ObjectClass, ObjectContent};
 use serde::{Deserialize, Serialize};
 
-use super::account::{Account, configured_contacts};
+use super::account::{Account, KnownUrls, configured_contacts};
+use super::account_key::KeyKind;
 use super::error::{AcmeError, sanitize};
 use super::{fingerprint, on_blocking_thread};
 use crate::config::AcmeSettings;
@@ -19,7 +20,10 @@ pub(super) struct AccountRecord {
     pub(super) url: AcmeText,
     /// The first account, or the one that the operator has accepted since. CAA records may name it.
     pub(super) accepted_url: AcmeText,
-    pub(super) is_restricted: bool,
+    is_restricted: bool,
+    /// Absent from the records of 0.7.0.
+    #[serde(default)]
+    is_successor: bool,
     /// `None` if they are unknown.
     contacts: Option<BTreeSet<String>>,
 }
@@ -31,8 +35,21 @@ impl AccountRecord {
         Self {
             url: account.url.clone(),
             accepted_url: previous.map_or(&account.url, |record| &record.accepted_url).clone(),
-            is_restricted: account.key().is_restricted,
+            is_restricted: account.key().is_restricted(),
+            is_successor: account.key().kind == KeyKind::Successor,
             contacts: account.contacts.clone().or_else(known),
+        }
+    }
+
+    pub(super) fn urls(&self) -> KnownUrls<'_> {
+        KnownUrls { last: &self.url, accepted: &self.accepted_url }
+    }
+
+    pub(super) fn key_kind(&self) -> KeyKind {
+        match (self.is_restricted, self.is_successor) {
+            (false, _) => KeyKind::Unrestricted,
+            (true, false) => KeyKind::Restricted,
+            (true, true) => KeyKind::Successor,
         }
     }
 

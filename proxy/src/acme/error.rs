@@ -32,10 +32,15 @@ pub(super) enum AcmeError {
     )]
     WrongKey(String),
     #[error(
-        "the account key {0} is not a P-256 key, and no other type works: set an unused \
+        "the account key {0} is neither P-384 nor P-256, and no other type works: set an unused \
          acme.account-key for a new account, which CAA records must allow"
     )]
     AccountKeyType(KeyLabel),
+    #[error(
+        "the account key {0} is in a device, and its replacement would not be: bind the user's \
+         keys of usage sign to that device, with hsm device bind"
+    )]
+    AccountLeavesDevice(KeyLabel),
     #[error(
         "the key {label} was imported or is extractable, so no certificate is ordered for it. \
          Rename it (hsm key set-attribute id:{id} --label NEW) or delete it, and the proxy \
@@ -76,7 +81,7 @@ pub(super) enum AcmeError {
     )]
     AccountLost(AcmeText),
     #[error(
-        "the CA offers no key rollover: for a new account with a restricted key, set another \
+        "the CA offers no key rollover: for a new account with a new key, set another \
          acme.account-key, and update the CAA records"
     )]
     NoKeyChange,

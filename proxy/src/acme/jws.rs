@@ -1,5 +1,6 @@
-//! JSON Web Signatures for ACME requests (RFC 7515, RFC 7517, RFC 7638). They use ES256, with a key
-//! in the engines. [`SignAcme`](keycore_wire::SignAcme) has the templates of their contents.
+//! JSON Web Signatures for ACME requests (RFC 7515, RFC 7517, RFC 7638). They use ES384 or ES256,
+//! with a key in the engines. [`SignAcme`](keycore_wire::SignAcme) has the templates of their
+//! contents.
 
 use aws_lc_rs::{digest, hmac};
 use data_encoding::BASE64URL_NOPAD;
@@ -7,8 +8,34 @@ use keycore_wire::{AcmeJwk, AcmeText};
 use serde_json::{Value, json};
 use x509_parser::asn1_rs::{FromDer, Integer, Sequence};
 
-/// Length of a coordinate on P-256, in bytes.
-const COORDINATE_LEN: usize = 32;
+/// A signed request.
+pub(super) struct Jws {
+    protected: String,
+    payload: String,
+    pub(super) signature: Vec<u8>,
+}
+
+impl Jws {
+    /// Combines a signing input and its DER signature; `None` if that is not an ECDSA signature on
+    /// the curve of `jwk`.
+    pub(super) fn new(jwk: &AcmeJwk, message: &str, signature: &[u8]) -> Option<Self> {
+        let (protected, payload) = message.split_once('.')?;
+        let number_len = match jwk {
+            AcmeJwk::P256(_) => 32,
+            AcmeJwk::P384(_) => 48,
+        };
+        let signature = der_to_fixed(signature, number_len)?;
+        Some(Self { protected: protected.to_owned(), payload: payload.to_owned(), signature })
+    }
+
+    /// Returns the flattened JSON serialization.
+    pub(super) fn serialize(&self) -> Vec<u8> {
+        let Self { protected, payload, signature } = self;
+        let signature = BASE64URL_NOPAD.encode(signature);
+        let body = json!({ "protected": protected, "payload": payload, "signature": signature });
+        body.to_string().into_bytes()
+    }
+}
 
 /// Returns the thumbprint of RFC 7638, with SHA-256, in base64url.
 pub(super) fn thumbprint(jwk: &AcmeJwk) -> String {
@@ -25,41 +52,38 @@ pub(super) fn external_binding(jwk: &AcmeJwk, kid: &str, mac_key: &[u8], url: &s
     [protected, payload, BASE64URL_NOPAD.encode(mac.as_ref())]
 }
 
-/// Returns the signing input of a key rollover's outer JWS, which only an unrestricted key signs.
-pub(super) fn key_change(account: &AcmeText, nonce: &AcmeText, url: &str, inner: &[u8]) -> String {
-    let protected = json!({ "alg": "ES256", "kid": account, "nonce": nonce, "url": url });
-    format!("{}.{}", encode_json(&protected), BASE64URL_NOPAD.encode(inner))
-}
-
-/// Returns the JWS with this signing input and DER signature; `None` if that is not an ECDSA P-256
-/// signature.
-pub(super) fn serialize(message: &str, signature: &[u8]) -> Option<Vec<u8>> {
-    let (protected, payload) = message.split_once('.')?;
-    let signature = BASE64URL_NOPAD.encode(&der_to_fixed(signature)?);
-    let body = json!({ "protected": protected, "payload": payload, "signature": signature });
-    Some(body.to_string().into_bytes())
+/// Returns the signing input of a key rollover's outer JWS, for the unrestricted key `jwk`.
+pub(super) fn key_change(
+    jwk: &AcmeJwk,
+    account: &AcmeText,
+    nonce: &AcmeText,
+    url: &str,
+    inner: &Jws,
+) -> String {
+    let protected = json!({ "alg": jwk.alg(), "kid": account, "nonce": nonce, "url": url });
+    format!("{}.{}", encode_json(&protected), BASE64URL_NOPAD.encode(&inner.serialize()))
 }
 
 fn encode_json(value: &Value) -> String {
     BASE64URL_NOPAD.encode(value.to_string().as_bytes())
 }
 
-/// Converts an ECDSA signature on P-256 from DER (RFC 3279, section 2.2.3) to two numbers of 32
+/// Converts an ECDSA signature from DER (RFC 3279, section 2.2.3) to two numbers of `number_len`
 /// bytes (RFC 7518, section 3.4).
-fn der_to_fixed(der: &[u8]) -> Option<[u8; 2 * COORDINATE_LEN]> {
+fn der_to_fixed(der: &[u8], number_len: usize) -> Option<Vec<u8>> {
     let (rest, sequence) = Sequence::from_der(der).ok()?;
     let (after_r, r) = Integer::from_der(&sequence.content).ok()?;
     let (after_s, s) = Integer::from_der(after_r).ok()?;
     if !rest.is_empty() || !after_s.is_empty() {
         return None;
     }
-    let mut fixed = [0; 2 * COORDINATE_LEN];
-    let (r_out, s_out) = fixed.split_at_mut(COORDINATE_LEN);
+    let mut fixed = vec![0; 2 * number_len];
+    let (r_out, s_out) = fixed.split_at_mut(number_len);
     for (number, out) in [(r, r_out), (s, s_out)] {
         let bytes = number.as_ref();
         // DER puts a zero before a number whose first bit is set, to keep it positive.
         let bytes = bytes.strip_prefix(&[0]).unwrap_or(bytes);
-        let start = COORDINATE_LEN.checked_sub(bytes.len())?;
+        let start = number_len.checked_sub(bytes.len())?;
         out[start..].copy_from_slice(bytes);
     }
     Some(fixed)
@@ -101,18 +125,20 @@ mod tests {
         for _ in 0..600 {
             let message = "aGVhZGVy.e30";
             let der = pair.sign(&SystemRandom::new(), message.as_bytes()).unwrap();
-            let body: Value =
-                serde_json::from_slice(&serialize(message, der.as_ref()).unwrap()).unwrap();
+            let body: Value = serde_json::from_slice(
+                &Jws::new(&jwk(), message, der.as_ref()).unwrap().serialize(),
+            )
+            .unwrap();
             let signature = bytes(body["signature"].as_str().unwrap());
             UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, pair.public_key().as_ref())
                 .verify(message.as_bytes(), &signature)
                 .unwrap();
         }
         for bad in [&b""[..], &[0x30, 0], &[0x30, 3, 2, 1, 1], &[0x30, 6, 2, 1, 1, 2, 1, 1, 0]] {
-            assert_eq!(der_to_fixed(bad), None, "{bad:?}");
+            assert_eq!(der_to_fixed(bad, 32), None, "{bad:?}");
         }
         let too_long = [&[0x30, 38, 2, 33][..], &[1; 33], &[2, 1, 1]].concat();
-        assert_eq!(der_to_fixed(&too_long), None);
+        assert_eq!(der_to_fixed(&too_long, 32), None);
     }
 
     #[test]
@@ -165,7 +191,7 @@ mod tests {
                     json!({ "certificate": "_w", "reason": 4 }),
                 ),
                 (
-                    AcmePayload::TakeAccount { old_key: jwk() },
+                    AcmePayload::take_account(jwk()),
                     &inner,
                     json!({ "account": text, "oldKey": key }),
                 ),

@@ -9,7 +9,7 @@ mod revocation;
 use std::sync::Arc;
 
 use super::account::{Account, Registrar};
-use super::account_key::AccountKey;
+use super::account_key::{AccountKey, Replacement};
 use super::account_record::AccountRecord;
 use super::caa::CaaAccount;
 
@@ -58,12 +58,17 @@ impl AccountCommand {
         let mut accounts = Vec::new();
         for settings in &authorities {
             let described = Operator::run(settings, keys, None, async |operator| {
-                let account = match self {
-                    Self::Show { accept } => operator.open(accept).await?,
+                let (account, p256_reason) = match self {
+                    Self::Show { accept } => (operator.open(accept).await?, None),
                     _ => operator.restrict().await?,
                 };
                 accounts.extend(operator.caa_account(&account).map(|it| (&settings.directory, it)));
-                operator.describe(&account).await
+                let mut lines = operator.describe(&account).await?;
+                lines.extend(match p256_reason {
+                    Some(reason) => Some(format!("warning: the key stays P-256: {reason}")),
+                    None => account.key().old_type_note().map(|text| format!("note: {text}")),
+                });
+                Ok(lines)
             });
             match described {
                 Ok(lines) => outcome.lines.extend(lines),
@@ -113,46 +118,52 @@ impl Operator<'_> {
     async fn open(&self, accept: bool) -> Result<Account, AcmeError> {
         let stored = self.record().await?;
         let previous = stored.as_ref().filter(|_| !accept);
-        let account = match (self.registrar.find(previous.map(|it| &it.url)).await?, previous) {
-            (Some(account), _) => account,
-            (None, Some(record)) => {
-                return Err(AcmeError::AccountLost(record.accepted_url.clone()));
-            }
-            (None, None) => self.registrar.register().await?,
-        };
+        let account =
+            match (self.registrar.find(previous.map(AccountRecord::urls)).await?, previous) {
+                (Some(account), _) => account,
+                (None, Some(record)) => {
+                    return Err(AcmeError::AccountLost(record.accepted_url.clone()));
+                }
+                (None, None) => self.registrar.register().await?,
+            };
         let record = AccountRecord::new(&account, previous);
         record.write(&self.objects, self.registrar.settings, stored.as_ref()).await?;
         Ok(account)
     }
 
-    /// Moves the account to the restricted key. It can be interrupted at any point: both keys are
-    /// kept, and each order asks the CA which of them has the account.
-    async fn restrict(&self) -> Result<Account, AcmeError> {
+    /// Moves the account to a restricted P-384 key, or else also returns why its key is P-256.
+    /// It can be interrupted at any point: both keys are kept, and each order asks the CA which of
+    /// them has the account.
+    async fn restrict(&self) -> Result<(Account, Option<String>), AcmeError> {
         let old = self.open(false).await?;
-        if old.key().is_restricted {
-            return Ok(old);
+        if old.key().is_final() {
+            return Ok((old, None));
         }
         let url = self.registrar.directory.key_change()?;
         let keys = Arc::clone(self.registrar.keys);
         let label = self.registrar.settings.account_key.clone();
-        let key = on_blocking_thread(move || AccountKey::generate_restricted(&*keys, &label));
-        let outcome = self.registrar.roll_over(&url, &old, key.await?).await;
+        let old_key = old.key().clone();
+        let Replacement { key, p256_reason } =
+            on_blocking_thread(move || old_key.replacement(&*keys, &label)).await?;
+        let Some(key) = key else { return Ok((old, p256_reason)) };
+        let id = key.id;
+        let outcome = self.registrar.roll_over(&url, &old, key).await;
         // The response may have been lost, or another process may have been first.
         let new = self.open(false).await?;
-        if !new.key().is_restricted || new.url != old.url {
+        if new.key().id != id || new.url != old.url {
             outcome?;
             return Err(AcmeError::Malformed("the new key does not have the account"));
         }
-        Ok(new)
+        Ok((new, p256_reason))
     }
 
     async fn find(&self) -> Result<Option<Account>, AcmeError> {
-        self.registrar.find(self.record().await?.as_ref().map(|it| &it.url)).await
+        self.registrar.find(self.record().await?.as_ref().map(AccountRecord::urls)).await
     }
 
     async fn describe(&self, account: &Account) -> Result<Vec<String>, AcmeError> {
-        let AccountKey { label, is_restricted, .. } = account.key();
-        let kind = if *is_restricted { "restricted" } else { "unrestricted" };
+        let label = &account.key().label;
+        let kind = if account.key().is_restricted() { "restricted" } else { "unrestricted" };
         let mut lines =
             vec![format!("ACME account: {}", account.url), format!("key: {label} ({kind})")];
         lines.extend(self.warnings(account).await?.iter().map(|text| format!("warning: {text}")));

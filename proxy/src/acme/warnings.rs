@@ -10,7 +10,7 @@ use rustix::fs::{Access, access};
 use serde::Serialize;
 use time::OffsetDateTime;
 
-use super::account_key::AccountKey;
+use super::account_key::{AccountKey, KeyKind};
 use super::block_on;
 use super::directory::Directory;
 use super::error::AcmeError;
@@ -290,7 +290,10 @@ fn check_keys(
     let settings = &config.acme;
     // Once there is a restricted key, only the CA knows which one has the account.
     if keys.find(&settings.account_key)?.is_some_and(|key| !key.info.is_confined())
-        && !matches!(AccountKey::find(keys, &settings.account_key, true), Ok(Some(_)))
+        && !matches!(
+            AccountKey::find(keys, &settings.account_key, KeyKind::Restricted),
+            Ok(Some(_))
+        )
     {
         warnings.push(AccountKey::imported_or_extractable_warning(&settings.account_key));
     }

@@ -27,7 +27,7 @@ pub(super) enum Command {
         #[command(flatten)]
         service: Service,
     },
-    /// Move the account to a key that orders certificates only for keys in the engines.
+    /// Move the account to a P-384 key that orders certificates only for keys in the engines.
     ///
     /// This can't be undone. The account keeps its URL. If the command is interrupted, run it
     /// again.

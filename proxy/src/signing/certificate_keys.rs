@@ -45,7 +45,14 @@ pub trait CertificateKeys: Send + Sync {
     fn sign(&self, key: KeyId, scheme: SignatureScheme, message: &[u8]) -> Result<Vec<u8>, Error>;
 
     /// Like [`Self::make`], for a restricted ACME account key.
-    fn make_account_key(&self, label: &KeyLabel) -> Result<PublicKeyReply, Error>;
+    fn make_account_key(
+        &self,
+        label: &KeyLabel,
+        algorithm: KeyAlgorithm,
+    ) -> Result<PublicKeyReply, Error>;
+
+    /// Whether all engines that answer can use a restricted P-384 account key.
+    fn supports_p384_accounts(&self) -> Result<bool, Error>;
 
     /// Signs an ACME request with a restricted account key. Returns the signature in DER.
     fn sign_acme(&self, request: &SignAcme) -> Result<Vec<u8>, Error>;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use keycore_wire::{
     Attribute, DeviceName, KeySelector, MAX_SIGN_MESSAGE, MAX_SITE, MAX_TLS_MESSAGE, Reply, Sign,
-    SignAcme, SignMechanism, Signature, SignatureScheme, TimedSignature, TlsSign,
+    SignAcme, SignMechanism, Signature, TimedSignature, TlsSign,
 };
 
 use super::record::AuditData;
@@ -93,11 +93,14 @@ pub(super) fn sign_acme(
     let Some(key) = context.key_with_usage(permission, request.key, Attribute::Sign, audit)? else {
         return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
-    let message = acme::message(&key, request, |id| {
+    let (scheme, message) = acme::message(&key, request, |id| {
         let selector = KeySelector::Id(id);
-        Ok(context.engine.transact(|txn| keys::find_own(txn, permission, &selector))?.content)
+        context.engine.transact(|txn| {
+            let found = keys::find_own(txn, permission, &selector)?.content;
+            Ok((found, keys::extension::load(txn, id)?.restrictions))
+        })
     })?;
-    let signable = Signable::message(&key, SignatureScheme::EcdsaP256Sha256, message.as_bytes())?;
+    let signable = Signable::message(&key, scheme, message.as_bytes())?;
     context.sign(permission, &key, &signable, audit)
 }
 

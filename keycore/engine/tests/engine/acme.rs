@@ -3,16 +3,17 @@
 use keycore_audit::Command;
 use keycore_wire::der::{BIT_STRING, SEQUENCE, element};
 use keycore_wire::{
-    AcmePayload, Attribute, AttributeChange, Attributes, CreateKey, DeleteKey, KeyAlgorithm, KeyId,
-    KeySelector, KeySource, PublicKey, RefusalCode, Role, RotateAndKeep, SetAttribute, SetKeyState,
-    ShareKey, SignAcme, StateChange, ZeroizeKeys, encode_request,
+    AcmeJwk, AcmePayload, Attribute, AttributeChange, Attributes, CreateKey, DeleteKey, EcPoint,
+    KeyAlgorithm, KeyId, KeySelector, KeySource, PublicKey, RefusalCode, Role, RotateAndKeep,
+    SetAttribute, SetKeyState, ShareKey, SignAcme, StateChange, ZeroizeKeys, encode_request,
 };
 
 use crate::harness::{Client, World, name, random_key};
 use crate::stolen_proxy::csr_for;
 
 pub(crate) fn account_key(client: &mut Client) -> KeyId {
-    let create = CreateKey::acme_account(random_key(), "account".parse().unwrap());
+    let create =
+        CreateKey::acme_account(random_key(), "account".parse().unwrap(), KeyAlgorithm::P256);
     client.call(&create).unwrap().key.info.id
 }
 
@@ -63,7 +64,8 @@ fn a_key_that_could_sign_anything_else_is_no_account_key() {
     for (label, mechanisms, is_extractable) in
         [("any", "", false), ("two", "acme ecdsa", false), ("extractable", "acme", true)]
     {
-        let mut create = CreateKey::acme_account(random_key(), label.parse().unwrap());
+        let mut create =
+            CreateKey::acme_account(random_key(), label.parse().unwrap(), KeyAlgorithm::P384);
         create.options.restrictions.mechanisms =
             mechanisms.split_whitespace().map(str::to_owned).collect();
         let KeySource::Generate(generate) = &mut create.source else { unreachable!() };
@@ -137,4 +139,45 @@ fn all_names_of_the_largest_order_are_on_disk_before_the_reply() {
     });
     let recorded: String = details.into_iter().flatten().collect();
     assert_eq!(recorded, format!("new order for {}; https://ca.test/a", texts.join(" ")));
+}
+
+#[test]
+fn an_account_is_given_only_to_a_successor_that_is_as_safe() {
+    let (_world, replica) = World::active();
+    replica.client_of("root").create_user("other", Role::CryptoUser).unwrap();
+    let mut web = replica.client_of("web");
+    for flaw in ["", "label", "point", "any", "copy", "change", "delete", "shared", "disabled"] {
+        let label = format!("account{flaw}");
+        let create = |label: &str, algorithm| {
+            CreateKey::acme_account(random_key(), label.parse().unwrap(), algorithm)
+        };
+        let old = web.call(&create(&label, KeyAlgorithm::P256)).unwrap().key.info.id;
+        let suffix = if flaw == "label" { "hidden" } else { "p384" };
+        let mut new = create(&format!("{label}-{suffix}"), KeyAlgorithm::P384);
+        let KeySource::Generate(generate) = &mut new.source else { unreachable!() };
+        let template = &mut generate.template;
+        match flaw {
+            "any" => new.options.restrictions.mechanisms.clear(),
+            "copy" => template.attributes = template.attributes.set(Attribute::Extractable, true),
+            "change" | "disabled" => {
+                template.attributes = template.attributes.set(Attribute::Modifiable, true);
+            }
+            "delete" => template.attributes = template.attributes.set(Attribute::Destroyable, true),
+            "shared" => template.share_with.push(name("other")),
+            _ => {}
+        }
+        let successor = web.call(&new).unwrap().key.info.id;
+        let spki = web.call(&PublicKey { key: KeySelector::Id(successor) }).unwrap().spki;
+        let Some(AcmeJwk::P384(mut new_key)) = AcmeJwk::from_spki(&spki) else { unreachable!() };
+        if flaw == "point" {
+            new_key = EcPoint::ZERO;
+        } else if flaw == "disabled" {
+            let change = StateChange::Disable;
+            web.call(&SetKeyState { key: successor, change, seen: u64::MAX }).unwrap();
+        }
+        let old_key = EcPoint::ZERO;
+        let give = AcmePayload::GiveAccount { old_key, successor, new_key, signature: [0; 96] };
+        let refusal = web.call(&request(old, give)).err().map(|refusal| refusal.code);
+        assert_eq!(refusal, (!flaw.is_empty()).then_some(RefusalCode::KeyNotSuitable), "{flaw}");
+    }
 }

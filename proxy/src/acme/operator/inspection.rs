@@ -90,7 +90,10 @@ impl Operator<'_> {
             return Ok(AccountState::Unknown("there is no ACME account yet"));
         };
         findings.warnings.extend(self.warnings(&account).await?);
-        let is_restricted = account.key().is_restricted;
+        // Accounts at several CAs share a key.
+        let note = account.key().old_type_note().filter(|note| !findings.notes.contains(note));
+        findings.notes.extend(note);
+        let is_restricted = account.key().is_restricted();
         Ok(match self.caa_account(&account) {
             Some(account) => AccountState::Known { account, is_restricted },
             None => AccountState::Unknown(NO_CAA_IDENTITY),

@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use super::{AcmeClient, RECHECK_INTERVAL};
 use crate::acme::account::{Account, Registrar};
-use crate::acme::account_key::AccountKey;
+use crate::acme::account_key::{AccountKey, KeyKind};
 use crate::acme::account_record::AccountRecord;
 use crate::acme::error::AcmeError;
 use crate::acme::on_blocking_thread;
@@ -22,7 +22,7 @@ impl AcmeClient {
         let directory = self.directory.get(https, &settings.directory).await?;
         let registrar = Registrar { settings, https, directory, keys };
         let stored = self.account_record().await?;
-        let account = match registrar.find(stored.as_ref().map(|it| &it.url)).await? {
+        let account = match registrar.find(stored.as_ref().map(AccountRecord::urls)).await? {
             Some(account) => account,
             None => {
                 let account = registrar.register().await?;
@@ -80,8 +80,8 @@ impl AcmeClient {
             self.report_changes(record).await;
             let keys = Arc::clone(&self.keys);
             let label = self.settings.account_key.clone();
-            let is_restricted = record.is_none_or(|record| record.is_restricted);
-            let find = move || AccountKey::find_or_generate(&*keys, &label, is_restricted);
+            let kind = record.map_or(KeyKind::Successor, AccountRecord::key_kind);
+            let find = move || AccountKey::find_or_generate(&*keys, &label, kind);
             self.use_key(&on_blocking_thread(find).await?).await;
         }
         Ok(current)

@@ -166,14 +166,22 @@ impl CertificateKeys for MemoryKeys {
         Ok(pair.sign(message).unwrap())
     }
 
-    fn make_account_key(&self, label: &KeyLabel) -> Result<PublicKeyReply, Error> {
-        self.make(KeyAlgorithm::P256, KeyTemplate::new(label.clone(), Attributes::SIGN))
+    fn make_account_key(
+        &self,
+        label: &KeyLabel,
+        algorithm: KeyAlgorithm,
+    ) -> Result<PublicKeyReply, Error> {
+        self.make(algorithm, KeyTemplate::new(label.clone(), Attributes::SIGN))
+    }
+
+    fn supports_p384_accounts(&self) -> Result<bool, Error> {
+        Ok(true)
     }
 
     fn sign_acme(&self, request: &SignAcme) -> Result<Vec<u8>, Error> {
         let key = self.keys().iter().find(|(_, it)| it.info.id == request.key).unwrap().1.clone();
         let message = request.signing_input(&AcmeJwk::from_spki(&key.spki).unwrap()).unwrap();
-        self.sign(request.key, SignatureScheme::EcdsaP256Sha256, message.as_bytes())
+        self.sign(request.key, key.info.algorithm.schemes()[0], message.as_bytes())
     }
 
     fn challenge_key(&self, key: &PublicKeyReply) -> Arc<dyn SigningKey> {

@@ -322,3 +322,27 @@ fn acme_uses_an_adopted_key_with_its_label_and_recovers_from_its_loss() {
     serve(&mut cluster);
     assert_ne!(private_keys(&device), 0);
 }
+
+#[test]
+#[ignore = "needs softhsm, opensc, pebble"]
+fn an_acme_account_key_never_leaves_its_device() {
+    let device = TestDevice::softhsm();
+    device.tool(&["--keypairgen", "--key-type", "EC:prime256v1", "--id", "01"]).success();
+    let mut cluster = DeviceCluster::start(&device.settings(), "");
+    let adopt = "device adopt main pkcs11:id=%01 --owner web --usage sign --label account";
+    cluster.engines.json("alice", adopt);
+    let authority = start_authority(&cluster);
+    cluster.start_proxy(&acme_site(&authority, "account-key = 'account'"));
+    let restrict = || {
+        let config = cluster.engines.path("proxy.toml");
+        run(Command::new(binary("hsm-proxy")).args(["acme", "restrict", "--config"]).arg(config))
+    };
+    let refused = restrict();
+    assert!(refused.stderr.contains("its replacement would not be"), "{refused:?}");
+    assert!(!cluster.engines.json("web", "key list").to_string().contains("account-restricted"));
+
+    cluster.engines.json("alice", "device bind web main --usage sign");
+    restrict().success();
+    let key = cluster.engines.json("web", "key info account-restricted");
+    assert!(key["origin"] == "device" && key.to_string().contains("p384"), "{key}");
+}

@@ -1,7 +1,10 @@
 //! The `SignAcme` operation, and the templates of the ACME requests (RFC 8555) that it signs.
 //!
 //! An engine can't know what a URL means, so **each request must be harmless at every URL**. No
-//! payload has `status` or is itself a JWS, and `contact` never comes with `kid`.
+//! payload has `status`, `contact` never comes with `kid`, and the only payload that is itself a
+//! JWS names another restricted key.
+
+mod jwk;
 
 use core::fmt;
 use core::net::IpAddr;
@@ -9,6 +12,7 @@ use core::net::IpAddr;
 use data_encoding::BASE64URL_NOPAD;
 use serde::{Deserialize, Serialize};
 
+use crate::KeyInfo;
 use crate::algorithm::KeyAlgorithm;
 use crate::attribute::{Attribute, Attributes};
 use crate::ids::{IdempotencyKey, KeyId};
@@ -19,17 +23,13 @@ use crate::message::ops::key_details::{CreateKey, KeyOptions, KeySource};
 use crate::message::ops::sign::Signature;
 use crate::names::{AcmeName, AcmeText, KeyLabel};
 
+pub use jwk::{AcmeJwk, EcPoint};
+
 /// The only mechanism of a restricted account key. It allows [`SignAcme`], and nothing else.
 pub const ACME_MECHANISM: &str = "acme";
 
 /// Maximum number of names in an order, and of contacts of an account.
 const MAX_ENTRIES: usize = 100;
-
-/// The prefix of a P-256 SubjectPublicKeyInfo, up to the coordinates (RFC 5480).
-const P256_SPKI_PREFIX: [u8; 27] = [
-    0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a,
-    0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00, 0x04,
-];
 
 /// Signs an ACME request with a [restricted account key](CreateKey::acme_account). The engine
 /// writes the [message](Self::signing_input) itself, and returns its ECDSA signature in DER.
@@ -39,7 +39,7 @@ pub struct SignAcme {
     pub key: KeyId,
     /// The URL to which the request is sent.
     pub url: AcmeText,
-    /// The CA's nonce. Only [`AcmePayload::TakeAccount`] has none.
+    /// The CA's nonce. Only the inner JWS of a key rollover has none.
     pub nonce: Option<AcmeText>,
     /// The account's URL. Only requests that find or create the account have none.
     pub account: Option<AcmeText>,
@@ -64,17 +64,21 @@ impl SignAcme {
     ///
     /// Clients send these bytes with the engine's signature, so they must never change.
     pub fn signing_input(&self, jwk: &AcmeJwk) -> Option<String> {
-        use AcmePayload::{FindAccount, NewAccount, TakeAccount};
+        use AcmePayload::{FindAccount, NewAccount, TakeAccount, TakeP384Account};
         let signer = match (&self.payload, &self.nonce, &self.account) {
             (FindAccount | NewAccount { .. }, Some(nonce), None) => {
                 format!(r#""jwk":{jwk},"nonce":"{nonce}""#)
             }
-            (TakeAccount { .. }, None, Some(_)) => format!(r#""jwk":{jwk}"#),
-            (FindAccount | NewAccount { .. } | TakeAccount { .. }, ..) => return None,
+            (TakeAccount { .. } | TakeP384Account { .. }, None, Some(_)) => {
+                format!(r#""jwk":{jwk}"#)
+            }
+            (FindAccount | NewAccount { .. } | TakeAccount { .. } | TakeP384Account { .. }, ..) => {
+                return None;
+            }
             (_, Some(nonce), Some(account)) => format!(r#""kid":"{account}","nonce":"{nonce}""#),
             _ => return None,
         };
-        let header = format!(r#"{{"alg":"ES256",{signer},"url":"{}"}}"#, self.url);
+        let header = format!(r#"{{"alg":"{}",{signer},"url":"{}"}}"#, jwk.alg(), self.url);
         Some(format!("{}.{}", base64(header.as_bytes()), base64(self.payload_json()?.as_bytes())))
     }
 
@@ -114,11 +118,26 @@ impl SignAcme {
                 members.extend(reason.iter().map(|it| format!(r#""reason":{it}"#)));
             }
             AcmePayload::TakeAccount { old_key } => {
-                let account = self.account.as_ref()?;
-                members.push(format!(r#""account":"{account}","oldKey":{old_key}"#));
+                members.push(self.rollover_members(&AcmeJwk::P256(*old_key))?);
+            }
+            AcmePayload::TakeP384Account { old_key } => {
+                members.push(self.rollover_members(&AcmeJwk::P384(*old_key))?);
+            }
+            AcmePayload::GiveAccount { old_key, successor, new_key, signature } => {
+                let take = AcmePayload::TakeAccount { old_key: *old_key };
+                let inner =
+                    Self::new(*successor, self.url.clone(), None, self.account.clone(), take);
+                let input = inner.signing_input(&AcmeJwk::P384(*new_key))?;
+                let (header, payload) = input.split_once('.')?;
+                members.push(format!(r#""protected":"{header}","payload":"{payload}""#));
+                members.push(format!(r#""signature":"{}""#, base64(signature)));
             }
         }
         Some(format!("{{{}}}", members.join(",")))
+    }
+
+    fn rollover_members(&self, old_key: &AcmeJwk) -> Option<String> {
+        Some(format!(r#""account":"{}","oldKey":{old_key}"#, self.account.as_ref()?))
     }
 }
 
@@ -196,14 +215,40 @@ pub enum AcmePayload {
         reason: Option<u8>,
     },
     /// The inner JWS of a key rollover (RFC 8555, section 7.3.5), with which this key accepts an
-    /// account. The outer JWS, which gives an account away, has no template.
+    /// account.
     TakeAccount {
         /// The account's current key.
-        old_key: AcmeJwk,
+        old_key: EcPoint<32>,
+    },
+    /// Like [`Self::TakeAccount`], from a P-384 key.
+    TakeP384Account {
+        /// The account's current key.
+        old_key: EcPoint<48>,
+    },
+    /// The outer JWS of a key rollover, with which a P-256 key gives its account to its successor.
+    /// No template gives an account to any other key.
+    GiveAccount {
+        /// The public key of the key that signs.
+        old_key: EcPoint<32>,
+        /// A restricted P-384 key with the [successor's label](KeyInfo::acme_successor_label).
+        successor: KeyId,
+        /// The successor's public key.
+        new_key: EcPoint<48>,
+        /// The successor's signature of [`Self::TakeAccount`], as in a JWS.
+        #[serde(with = "serde_bytes")]
+        signature: [u8; 96],
     },
 }
 
 impl AcmePayload {
+    /// Returns the payload with which a key accepts the account of `old_key`.
+    pub fn take_account(old_key: AcmeJwk) -> Self {
+        match old_key {
+            AcmeJwk::P256(old_key) => Self::TakeAccount { old_key },
+            AcmeJwk::P384(old_key) => Self::TakeP384Account { old_key },
+        }
+    }
+
     /// Whether the request is audited as a management operation, so that signatures can't push its
     /// record out of the log.
     pub fn is_management(&self) -> bool {
@@ -224,40 +269,32 @@ impl fmt::Display for AcmePayload {
             }
             Self::Finalize { site_key, .. } => write!(f, "finalize for key {site_key}"),
             Self::Revoke { .. } => f.write_str("revoke the certificate"),
-            Self::TakeAccount { .. } => f.write_str("key rollover"),
+            Self::TakeAccount { .. } | Self::TakeP384Account { .. } => f.write_str("key rollover"),
+            Self::GiveAccount { successor, .. } => write!(f, "key rollover to key {successor}"),
         }
     }
 }
 
-/// An account's P-256 public key. It is displayed as the canonical JSON Web Key of RFC 7638.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AcmeJwk {
-    x: [u8; 32],
-    y: [u8; 32],
-}
-
-impl AcmeJwk {
-    /// Parses a DER SubjectPublicKeyInfo; `None` if it is not a P-256 key.
-    pub fn from_spki(spki: &[u8]) -> Option<Self> {
-        let (x, y) = spki.strip_prefix(&P256_SPKI_PREFIX)?.split_first_chunk()?;
-        Some(Self { x: *x, y: y.try_into().ok()? })
-    }
-}
-
-impl fmt::Display for AcmeJwk {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [x, y] = [self.x, self.y].map(|coordinate| base64(&coordinate));
-        write!(f, r#"{{"crv":"P-256","kty":"EC","x":"{x}","y":"{y}"}}"#)
+impl KeyInfo {
+    /// Returns the label of the only key to which this restricted key may give its accounts. The
+    /// proxies look there, so an intruder can't hide an account from them.
+    pub fn acme_successor_label(&self) -> KeyLabel {
+        let short = |_| format!("acme-{}-p384", self.id).parse().expect("an id fits in a label");
+        format!("{}-p384", self.label).parse().unwrap_or_else(short)
     }
 }
 
 impl CreateKey<'_> {
     /// Returns the request that generates a restricted ACME account key. The key is neither
     /// modifiable nor destroyable, so that an intruder can't rotate, rename or delete it.
-    pub fn acme_account(idempotency_key: IdempotencyKey, label: KeyLabel) -> Self {
+    pub fn acme_account(
+        idempotency_key: IdempotencyKey,
+        label: KeyLabel,
+        algorithm: KeyAlgorithm,
+    ) -> Self {
         let attributes = Attributes::of(&[Attribute::Sign, Attribute::Sensitive, Attribute::Token]);
         let template = KeyTemplate { attributes, ..KeyTemplate::new(label, Attributes::NONE) };
-        let generate = GenerateKey { idempotency_key, algorithm: KeyAlgorithm::P256, template };
+        let generate = GenerateKey { idempotency_key, algorithm, template };
         let mut options = KeyOptions::default();
         options.restrictions.mechanisms.push(ACME_MECHANISM.to_owned());
         Self { source: KeySource::Generate(generate), options }

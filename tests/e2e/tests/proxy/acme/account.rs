@@ -4,6 +4,7 @@ mod caa;
 mod intruder;
 mod mixed_releases;
 mod orders;
+mod p384;
 mod relay;
 
 use std::fs;

@@ -5,7 +5,7 @@
 use std::fs;
 use std::process::Command;
 
-use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::digest::{SHA256, SHA384, digest};
 use data_encoding::BASE64URL_NOPAD;
 use hsm_e2e::{run, self_signed, tool, wait};
 use keycore_client::blocking::Client;
@@ -13,8 +13,7 @@ use keycore_wire::der::{INTEGER, Reader, SEQUENCE};
 use keycore_wire::{
     AcmeJwk, AcmePayload, AuditContext, EcdsaEncoding, Hash, HashAlgorithm, KeySelector, ListKeys,
     MAX_PAGE, PublicKey, PublicKeyReply, Sign, SignAcme, SignAlgorithm, SignData, SignExtended,
-    SignInContext, SignMechanism, SignUploaded, SignatureScheme, TlsSign, TlsSignTimed,
-    UploadMessage,
+    SignInContext, SignMechanism, SignUploaded, TlsSign, TlsSignTimed, UploadMessage,
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer};
@@ -90,7 +89,7 @@ impl<'a> Intruder<'a> {
             new_order,
             allowed,
             AcmePayload::Revoke { certificate: certificate.to_vec(), reason: None },
-            AcmePayload::TakeAccount { old_key: self.jwk },
+            AcmePayload::take_account(self.jwk),
         ];
         let mut urls = vec![account.clone(), order, finalize, authorization, challenge, issued];
         urls.push(text(&before["orders"]));
@@ -104,8 +103,9 @@ impl<'a> Intruder<'a> {
         }
         println!("sent {} payloads to each of {} URLs", payloads.len(), urls.len());
         for update in [json!({ "contact": [contact] }), json!({ "status": "deactivated" })] {
+            let alg = self.jwk.alg();
             let header =
-                json!({ "alg": "ES256", "kid": account, "nonce": self.nonce(), "url": account });
+                json!({ "alg": alg, "kid": account, "nonce": self.nonce(), "url": account });
             let message = [header, update]
                 .map(|it| BASE64URL_NOPAD.encode(it.to_string().as_bytes()))
                 .join(".");
@@ -149,9 +149,14 @@ impl<'a> Intruder<'a> {
     fn sign_freely(&mut self, message: &[u8]) -> Option<Vec<u8>> {
         let client = &mut self.client;
         let key = self.key.info.id;
-        let scheme = SignatureScheme::EcdsaP256Sha256;
-        let mechanism = SignMechanism::Ecdsa(Hash::Sha256, EcdsaEncoding::Der);
-        let algorithm = SignAlgorithm::Ecdsa(HashAlgorithm::Sha256, EcdsaEncoding::Der);
+        let scheme = self.jwk.scheme();
+        let (hash, hash_algorithm, implementation) = match self.jwk {
+            AcmeJwk::P256(_) => (Hash::Sha256, HashAlgorithm::Sha256, &SHA256),
+            AcmeJwk::P384(_) => (Hash::Sha384, HashAlgorithm::Sha384, &SHA384),
+        };
+        let hashed = digest(implementation, message);
+        let mechanism = SignMechanism::Ecdsa(hash, EcdsaEncoding::Der);
+        let algorithm = SignAlgorithm::Ecdsa(hash_algorithm, EcdsaEncoding::Der);
         let context = AuditContext::default();
         let sha256: [u8; 32] = digest(&SHA256, message).as_ref().try_into().unwrap();
         let tls = TlsSign { key: self.key.info.spki_sha256.unwrap(), scheme, site: "", message };
@@ -163,7 +168,7 @@ impl<'a> Intruder<'a> {
             client.call(&Sign { key, scheme, message }),
             client.call(&tls),
         ];
-        for (prehashed, data) in [(false, message), (true, &sha256[..])] {
+        for (prehashed, data) in [(false, message), (true, hashed.as_ref())] {
             let request = SignData { key, mechanism, prehashed, data };
             replies.push(client.call(&request));
             replies.push(client.call(&SignInContext { context, request }));
@@ -180,11 +185,12 @@ impl<'a> Intruder<'a> {
 
     fn post(&self, url: &str, message: &str, signature: &[u8]) -> Response {
         let mut numbers = Reader::new(Reader::new(signature).take(SEQUENCE).unwrap());
+        let length = if self.jwk.alg() == "ES256" { 32 } else { 48 };
         let fixed = [(); 2].map(|()| {
-            let padded = [&[0; 32][..], numbers.take(INTEGER).unwrap()].concat();
-            *padded.last_chunk::<32>().unwrap()
+            let padded = [&[0; 48][..], numbers.take(INTEGER).unwrap()].concat();
+            padded[padded.len() - length..].to_vec()
         });
-        let signature = BASE64URL_NOPAD.encode(fixed.as_flattened());
+        let signature = BASE64URL_NOPAD.encode(&fixed.concat());
         let (protected, payload) = message.split_once('.').unwrap();
         let body = json!({ "protected": protected, "payload": payload, "signature": signature });
         self.fixture.relay.request("POST", url, &body.to_string()).unwrap()

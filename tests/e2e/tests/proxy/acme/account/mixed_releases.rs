@@ -62,3 +62,31 @@ fn the_state_and_restricted_account_of_an_earlier_release_keep_renewing() {
     assert_eq!(fixture.accounts(), 1);
     println!("renewed with the same account, {account}");
 }
+
+#[test]
+#[ignore = "manual: set HSM_OLD_BIN_DIR to 0.7.0; needs pebble"]
+fn an_account_gets_p384_only_once_all_engines_are_upgraded() {
+    let old = &PathBuf::from(std::env::var_os("HSM_OLD_BIN_DIR").expect("HSM_OLD_BIN_DIR"));
+    let mut fixture = Fixture::new();
+    fixture.stack.proxy().terminate(TIMEOUT).unwrap();
+    let mut engines = [0, 1].map(|index| fixture.start_engine(old, index));
+    fixture.start_proxy();
+    let account = fixture.acme("account", "key: account-restricted (restricted)");
+    let mut replace = |index: u16, programs: &Path| {
+        engines[usize::from(index)].terminate(TIMEOUT).unwrap();
+        engines[usize::from(index)] = fixture.start_engine(programs, index);
+    };
+    for index in [0, 1] {
+        fixture.acme("restrict", "the key stays P-256: not all engines are upgraded");
+        fixture.renew();
+        replace(index, &binaries());
+    }
+    assert_eq!(fixture.acme("restrict", "key: account-restricted-p384"), account);
+    assert!(!fixture.reports_old_account_key());
+    for index in [0, 1] {
+        replace(index, old);
+        fixture.renew();
+        replace(index, &binaries());
+    }
+    assert_eq!(fixture.accounts(), 1);
+}
