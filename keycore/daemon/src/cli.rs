@@ -11,7 +11,7 @@ use crate::exit::StartError;
 use crate::heartbeat::SILENT_SUPERVISOR;
 use crate::store_command::StoreCommand;
 use crate::unseal::CredentialSource;
-use crate::{backups, check, replica, supervisor};
+use crate::{backups, check, old_keys, replica, supervisor};
 
 /// The HSM engine: stores private keys and uses them on behalf of authorized clients.
 ///
@@ -162,6 +162,9 @@ fn run_check(path: &Path, credential_on_stdin: bool) -> Result<(), StartError> {
         check::replica_warnings(&config).for_each(|warning| println!("warning: {warning}"));
         if supervisor::is_silent(&config) {
             println!("warning: {SILENT_SUPERVISOR}");
+        }
+        for note in old_keys::notes(&config, path) {
+            println!("note: {note}");
         }
     }
     for warning in check::sizing_warnings(&config) {

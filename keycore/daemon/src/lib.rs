@@ -52,6 +52,7 @@ mod link_stream;
 mod listener;
 mod logging;
 mod mounts;
+mod old_keys;
 mod peer;
 mod priority;
 mod probe;

@@ -99,6 +99,7 @@ pub(crate) fn run(mut config: Config, options: &CheckOptions) -> Result<(), Chec
         if let Err(error) = unseal::check(&source, &config.unseal_file) {
             check.report.fail(&format!("the link can't unseal: {error}"));
         }
+        check.report.notes.extend(unseal::old_key_note(&config.unseal_file));
         if let DeviceUri::AwsKms { new_keys, .. } = &config.uri
             && let Err(fault) = kms::read_policy(new_keys)
         {

@@ -11,7 +11,8 @@ use keycore_files::MAX_STATE_FILE;
 use keycore_wire::{ClusterId, MAX_UNSEAL_PART, Secret};
 use zeroize::Zeroizing;
 
-use crate::failure::Failure;
+use crate::failure::{Failure, printable};
+use crate::protocol::WrapMethod;
 
 mod file;
 mod key_source;
@@ -22,7 +23,7 @@ mod watcher;
 pub(crate) use key_source::KeySource;
 pub(crate) use watcher::Watcher;
 
-use file::{FormatError, MAX_PARTS, UnsealFile};
+use file::{FormatError, MAX_PARTS, UnsealFile, Wrapping};
 
 /// The longest input of [`wrap`]: a line in hexadecimal for each part.
 const MAX_INPUT_LEN: usize = MAX_PARTS * (2 * MAX_UNSEAL_PART + 1);
@@ -47,6 +48,24 @@ pub(crate) fn unwrap(source: &KeySource, path: &Path) -> Result<Zeroizing<Vec<u8
     let parts = source.open(&read_file(path)?)?;
     let lines: Vec<&[u8]> = parts.iter().flat_map(|part| [part.expose(), b"\n"]).collect();
     Ok(Zeroizing::new(lines.concat()))
+}
+
+/// Returns a note if the unseal file's key is no longer recommended.
+pub(crate) fn old_key_note(path: &Path) -> Option<String> {
+    // An RSA ciphertext is as long as the modulus.
+    const RSA_3072_LEN: usize = 384;
+    let file = read_file(path).ok()?;
+    let Wrapping::Device { key, wrapped } = file.wrapping() else { return None };
+    let is_rsa = matches!(wrapped.method, WrapMethod::RsaOaepSha256 | WrapMethod::RsaOaepSha1);
+    (is_rsa && wrapped.ciphertext.len() < RSA_3072_LEN).then(|| {
+        format!(
+            "keys that are no longer recommended: the unsealing key {} (rsa-{}). If the device \
+             supports a stronger key, see \"Replace an RSA-2048 unseal key\" in \
+             docs/auto-unseal.md",
+            printable(key),
+            8 * wrapped.ciphertext.len()
+        )
+    })
 }
 
 /// Proves that the unseal file can be opened, if there is one.

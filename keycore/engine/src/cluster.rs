@@ -7,5 +7,6 @@ pub(crate) mod identity;
 pub(crate) mod key_rotation;
 pub(crate) mod lifecycle;
 pub(crate) mod machines;
+pub(crate) mod old_keys;
 pub(crate) mod unseal;
 pub(crate) mod zeroization;

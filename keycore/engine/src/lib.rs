@@ -96,6 +96,7 @@ mod store;
 mod users;
 
 pub use cluster::key_rotation::ResealOutcome;
+pub use cluster::old_keys::OldCaMonitor;
 pub use error::{FollowError, LeftBehind, OpenError, RolledBack, UnsealError};
 pub use keycore_audit::{Peer, network_of};
 pub use keycore_backup::{BackupError, IdentityType, Recipient as BackupRecipient};

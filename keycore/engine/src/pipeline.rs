@@ -21,7 +21,7 @@ use keycore_wire::{
 use crate::approval::ApprovalQuery;
 use crate::backup;
 use crate::cluster::{
-    clients, health, identity, key_rotation, lifecycle, machines, unseal, zeroization,
+    clients, health, identity, key_rotation, lifecycle, machines, old_keys, unseal, zeroization,
 };
 use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
@@ -317,6 +317,9 @@ fn execute(
                 test,
                 Ok(self_test::on_demand(tests, &engine.audit, permission, caller, now)),
             )
+        }
+        Request::ListOldKeys(list) => {
+            audit.reply(list, old_keys::list(engine, permission, peer, now))
         }
         Request::StoreHealth(health) => {
             audit.reply(health, Ok(machines::store_health(engine, permission, now)))

@@ -37,8 +37,8 @@ pub(super) enum AcmeError {
     )]
     AccountKeyType(KeyLabel),
     #[error(
-        "the account key {0} is in a device, and its replacement would not be: bind the user's \
-         keys of usage sign to that device, with hsm device bind"
+        "the account key {0} is in a device, and its replacement would not be: run hsm device \
+         bind DEVICE --owner USER --usage tls-server,tls-client,sign"
     )]
     AccountLeavesDevice(KeyLabel),
     #[error(

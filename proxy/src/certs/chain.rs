@@ -294,7 +294,7 @@ pub(crate) fn is_issued_by_own_root(leaf: &X509Certificate<'_>, file: &Path) -> 
 }
 
 /// Returns the certificates in `ca.pem` beside the file. Blocks.
-pub(super) fn own_roots(file: &Path) -> Vec<CertificateDer<'static>> {
+pub(crate) fn own_roots(file: &Path) -> Vec<CertificateDer<'static>> {
     let path = file.with_file_name("ca.pem");
     let pem = file_io::call(&path, |path| keycore_files::read_secret(path, MAX_CERTIFICATE_FILE));
     pem.ok().and_then(|pem| parse_pem(&pem, &path).ok()).unwrap_or_default()

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 
-use crate::certs::chain::{Chain, parse};
+use crate::certs::chain::{Chain, own_roots, parse};
 use crate::certs::health::{
     KeyState, KnownKeys, has_ml_dsa_key, key_type_problem, uncovered_site_hosts,
 };
@@ -324,6 +324,10 @@ fn check_chain(
     now: OffsetDateTime,
     report: &mut Section,
 ) {
+    // An ACME server's keys are not the operator's to replace.
+    if !report.is_ordered {
+        report.old_issuers = old_keys::private_issuers(chain.certificates(), &own_roots(path));
+    }
     let mut state = KeyState::Unknown;
     match keys.key(chain.spki()) {
         Ok(key) => {

@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use keycore_audit::{AuditError, SpaceWarning};
-use keycore_engine::{Engine, LeftBehind, ResealOutcome};
+use keycore_engine::{Engine, LeftBehind, OldCaMonitor, ResealOutcome};
 use keycore_store::Store;
 use keycore_sync::Backoff;
 
@@ -212,9 +212,11 @@ fn follow(engine: &Engine, link: Option<&StoreLink>, clock: Clock, stopped: &mps
 fn delete_expired(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) {
     let mut failures = FailureLog::new("expired keys can't be deleted");
     let mut next_scan = Instant::now();
+    let mut old_cas = OldCaMonitor::default();
     while stopped.recv_timeout(PeriodicTasks::CLEANUP_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         if !engine.is_zeroized() {
             failures.update(engine.run_maintenance(clock.now()).as_ref().err());
+            old_cas.poll(engine, clock.now());
             let start = Instant::now();
             if start >= next_scan {
                 engine.update_deletion_warnings();

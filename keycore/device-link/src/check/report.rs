@@ -28,6 +28,7 @@ pub(super) struct Report {
     /// Whether the link has `uri = "none"`, and so no device to reach.
     #[serde(skip)]
     pub(super) only_unseals: bool,
+    pub(super) notes: Vec<String>,
     ok: bool,
     pub(super) error: Option<String>,
 }
@@ -78,6 +79,9 @@ impl fmt::Display for Report {
             }
             let more = if best == self.sessions { " (more were not tried)" } else { "" };
             writeln!(f, "best setting: sessions = {best}{more}")?;
+        }
+        for note in &self.notes {
+            writeln!(f, "note: {note}")?;
         }
         if self.ok { writeln!(f, "device {}: ok", self.device) } else { Ok(()) }
     }

@@ -82,6 +82,8 @@ fn an_aes_key_is_added_beside_an_old_key_whose_files_still_open() {
     assert!(new.contains("object=hsm-unseal-aes;") && new.contains("aes-cbc"), "{new}");
     for file in [&old, &new, &wrap(&device).success()] {
         assert_eq!(open(&device, file).success(), "hi\n");
+        let report = run_link(&device, "check", &["--seconds", "0"]).success();
+        assert_eq!(report.contains("no longer recommended"), *file == old, "{report}");
     }
     let keys = tool(&device, "--list-objects --type secrkey");
     assert_eq!(keys.matches("AES length 32").count(), 1, "{keys}");

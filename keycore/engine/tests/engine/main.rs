@@ -38,6 +38,7 @@ mod migration;
 mod model;
 mod named_keys;
 mod objects;
+mod old_keys;
 mod operations;
 mod other_machines;
 mod past_cves;

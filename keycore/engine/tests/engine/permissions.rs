@@ -30,8 +30,8 @@ fn documented() -> BTreeMap<String, [bool; 5]> {
         let (roles, operations) = line.trim_matches(['|', ' ']).split_once(" | ").unwrap();
         let roles = match roles {
             "all" => ROLES.to_vec(),
-            // No role is enough. clients.rs tests those callers.
-            "trust anchor" | "web machine" => Vec::new(),
+            // No role is enough. clients.rs and old_keys.rs test those callers.
+            "trust anchor" | "web machine" | "local root or engine's user" => Vec::new(),
             _ => roles.split(", ").collect(),
         };
         assert!(roles.iter().all(|role| ROLES.contains(role)), "unknown role in {roles:?}");

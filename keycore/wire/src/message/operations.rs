@@ -141,6 +141,7 @@ operations! {
     0x9a GetMlDsaAuditKey      safe   -      -     read    soon   -      lookup - - A C U -;
 
     0xa0 SelfTest              safe   -      -     read    -      failed heavy  N P A C U -;
+    0xa1 ListOldKeys           safe   -      -     read    -      -      heavy  N P A C U -;
 
     0xb0 ListMachines          safe   -      quick read    -      -      lookup - - A C U -;
     0xb1 ForgetMachine         unsafe -      -     change  twice  -      change - - A - - cluster;

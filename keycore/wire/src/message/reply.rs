@@ -7,6 +7,7 @@ use crate::message::ops::device::{
     DestroyedKeys, DeviceBindingPage, DeviceInspection, DeviceKeyPage, DeviceList,
 };
 use crate::message::ops::find_signature::SignatureLookup;
+use crate::message::ops::old_keys::OldKeyList;
 use crate::message::ops::unseal::UnsealIdentity;
 use crate::message::request::{Done, EncodeError, Operation, encode_content};
 use crate::refusal::{Refusal, RefusalCode};
@@ -103,6 +104,7 @@ replies! {
     StoreStatus(StoreStatus);
     ClientPage(ClientPage);
     SelfTestReport(SelfTestReport);
+    OldKeyList(OldKeyList);
     AnchorPage(AnchorPage);
     AuditPublicKey(AuditPublicKey);
     BackupInfo(BackupInfo);

@@ -187,6 +187,7 @@ operations! {
     ReEncryptFromSubkey (ReEncryptFromSubkey { request: ReEncrypt { context: CONTEXT, from: DECRYPT, to: KeyId([0xab; 16]), mechanism: CipherMechanism::AesGcm { aad: b"other" } }, info: b"info" }) => Ciphertext (Ciphertext { iv: vec![9; 12], bytes: vec![1, 2, 3, 4] });
     RotateAndKeepUsable (RotateAndKeepUsable { idempotency_key: IdempotencyKey([0xdd; 16]), key: KeyId([0xaa; 16]) }) => KeyInfo (key().into());
     SelfTest (SelfTest) => SelfTestReport (self_test_report());
+    ListOldKeys (ListOldKeys) => OldKeyList (OldKeyList { keys: vec![OldKey { role: OldKeyRole::Approver("ann".parse().unwrap()), algorithm: KeyAlgorithm::P256 }], more: false });
     ListMachines (ListMachines) => MachineList (machine_list());
     StoreHealth (StoreHealth) => StoreStatus (store_status());
     ForgetMachine (ForgetMachine { machine: 2 }) => Done (Done);

@@ -32,6 +32,8 @@ pub(super) struct Section {
     pub(super) key: String,
     /// The algorithm of a site's key.
     pub(super) site_key: Option<KeyAlgorithm>,
+    /// The private CAs in the chain whose keys are no longer recommended.
+    pub(super) old_issuers: Vec<String>,
     /// Whether the proxy orders the certificate.
     pub(super) is_ordered: bool,
     /// Whole days until the certificate or its issuer expires, or its key is deleted.

@@ -341,7 +341,7 @@ fn an_acme_account_key_never_leaves_its_device() {
     assert!(refused.stderr.contains("its replacement would not be"), "{refused:?}");
     assert!(!cluster.engines.json("web", "key list").to_string().contains("account-restricted"));
 
-    cluster.engines.json("alice", "device bind web main --usage sign");
+    cluster.engines.json("alice", "device bind main --owner web --usage sign");
     restrict().success();
     let key = cluster.engines.json("web", "key info account-restricted");
     assert!(key["origin"] == "device" && key.to_string().contains("p384"), "{key}");

@@ -11,6 +11,7 @@ use crate::approvers;
 
 mod guard;
 mod lists;
+mod old_keys;
 
 const PAGE: &str = include_str!("../../../../docs/private-ca.md");
 

@@ -18,7 +18,7 @@ const NOT_MOVES: &[(&str, &str)] = &[
     (
         "returns only metadata; the searcher is given that of every key",
         "ListKeys FindKey PublicKey ListShares ListSharedKeys ListSessionKeys ListNamedKeys
-         ListKeyVersions ListKeyDetails ListUnwrapFamilies",
+         ListKeyVersions ListKeyDetails ListUnwrapFamilies ListOldKeys",
     ),
     (
         "returns only whether a signature is valid, and needs no approvals",
