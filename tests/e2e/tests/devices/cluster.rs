@@ -32,7 +32,7 @@ impl DeviceCluster {
         let mut cluster = Self::empty(tables);
         cluster.engines.initialize();
         for line in [
-            "key generate-asymmetric-pair ec --curve p256 --label root",
+            "key generate-asymmetric-pair ec --curve p384 --label root",
             "cert ca-init --key root --cn root --out root.pem",
         ] {
             cluster.engines.as_user("ca", line).success();

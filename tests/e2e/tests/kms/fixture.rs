@@ -74,7 +74,7 @@ impl Cluster {
         let installation = &self.installation;
         installation.json("alice", "user create web --role crypto-user --new-password-file web");
         for command in [
-            "key generate-asymmetric-pair ec --curve p256 --label root",
+            "key generate-asymmetric-pair ec --curve p384 --label root",
             "key generate-asymmetric-pair ec --curve p256 --usage tls-server --label www",
             "cert ca-init --key root --cn root --out root.pem",
             "cert csr --key www --dns localhost --out www.csr",

@@ -34,7 +34,7 @@ fn no_handshake_is_lost_if_one_machine_lacks_the_device_or_its_device_hangs() {
     let _second_link = attach(&mut second, &direct);
     second.admin("device bind main --owner web");
     for line in [
-        "key generate-asymmetric-pair ec --curve p256 --label root".to_owned(),
+        "key generate-asymmetric-pair ec --curve p384 --label root".to_owned(),
         "cert ca-init --key root --cn root --out root.pem".to_owned(),
         "key generate-asymmetric-pair ec --curve p256 --usage tls-server --label www".to_owned(),
         format!("cert csr --key www --dns {HOST} --out www.csr"),

@@ -78,7 +78,7 @@ fn unvisited_sites_of_the_cluster_are_monitored_by_name() {
         })
     };
     hsm("key generate-asymmetric-pair ec --curve p256 --usage tls-server --label shop").success();
-    hsm("key generate-asymmetric-pair ec --curve p256 --label root").success();
+    hsm("key generate-asymmetric-pair ec --curve p384 --label root").success();
     hsm("cert ca-init --key root --cn root --out root.pem").success();
     hsm("cert issue --key shop --dns shop.test --issuer root.pem --issuer-key root --out shop.pem")
         .success();

@@ -79,7 +79,7 @@ impl Servers {
             keys: 0,
             lag_hours: 0,
         };
-        servers.hsm("ca", "key generate-asymmetric-pair ec --curve p256 --label root");
+        servers.hsm("ca", "key generate-asymmetric-pair ec --curve p384 --label root");
         servers.hsm("ca", "cert ca-init --key root --cn Root --out ca.pem");
         servers.advance_clock();
         servers.replace_keys();
