@@ -133,6 +133,7 @@ fn identity_keys(engine: &Engine) -> Vec<OldKey> {
 /// Returns the old keys of unexpired CAs, with their owners. Reads only the keys of users who have
 /// a CA, because a proxy's user may have a million.
 fn ca_keys(engine: &Engine, now: Now) -> Result<Vec<(UserName, KeyInfo)>, Denial> {
+    let anchors = anchor_keys(engine);
     let mut found = Vec::new();
     for_each::<User>(engine, None, |user| {
         let name = user.content.name;
@@ -146,9 +147,10 @@ fn ca_keys(engine: &Engine, now: Now) -> Result<Vec<(UserName, KeyInfo)>, Denial
         }
         let group = engine.sealing_keys()?.group_tag(TagKind::KeyOwner, &user.id.0);
         for_each::<PublicKeyPart>(engine, Some(&group), |key| {
-            let key = key.content.info;
+            let PublicKeyPart { info: key, spki, .. } = key.content;
             if found.len() <= MAX_OLD_KEYS
                 && key.algorithm.is_old_for_certificates()
+                && !anchors.contains(&spki)
                 && let Some(hash) = key.spki_sha256
                 && hashes.contains(&HEXLOWER.encode(&hash.0[..16]))
                 && can_sign(engine, key.id)?
@@ -159,6 +161,19 @@ fn ca_keys(engine: &Engine, now: Now) -> Result<Vec<(UserName, KeyInfo)>, Denial
         })
     })?;
     Ok(found)
+}
+
+/// Returns the public keys of the trust anchors, which have their own remedy, whoever owns them.
+fn anchor_keys(engine: &Engine) -> Vec<Vec<u8>> {
+    let current = engine.cluster_identity();
+    let previous = current.as_ref().and_then(|identity| identity.previous());
+    let mut keys = Vec::new();
+    for identity in current.iter().chain(previous) {
+        if let Ok((_, anchor)) = x509_parser::parse_x509_certificate(identity.trust_anchor()) {
+            keys.push(anchor.public_key().raw.to_vec());
+        }
+    }
+    keys
 }
 
 /// Returns the [hashes](CaHashes::key) of the keys of a user's unexpired CAs.

@@ -147,6 +147,11 @@ fn clients_of_both_anchors_connect_until_the_previous_one_is_dropped() {
                 clients.map(|(ca, client)| connects(&engine, ca, client)) == expected
             });
         }
+        let check = ["check", "--config", "engine.toml"];
+        let report = run(&mut installation.command(&binary("hsm-engine"), &check)).success();
+        assert_eq!(report.contains("the previous trust anchor (p256)"), expected[0], "{report}");
+        // Once dropped, it is an ordinary CA.
+        assert_eq!(report.contains("the CA key trust-anchor"), !expected[0], "{report}");
         installation.as_user("alice", set).success();
     }
 }
