@@ -235,9 +235,18 @@ impl Setup {
                 if let Some(directory) = &settings.allow_clients
                     && self.remove_proxy.is_some()
                     && !files::exists(SAVED_KEY_ANSWERS.as_ref())
-                    && !clients::are_recorded(settings, timeout)?
                 {
-                    return client_directory::remove(directory, name, settings, report);
+                    match clients::are_recorded(settings, timeout) {
+                        Ok(true) => {}
+                        Ok(false) => {
+                            return client_directory::remove(directory, name, settings, report);
+                        }
+                        Err(cause) => {
+                            return client_directory::remove_offline(
+                                directory, name, &cause, report,
+                            );
+                        }
+                    }
                 }
                 let clients = Clients::open(settings, anchor)?;
                 match &self.out {
@@ -366,9 +375,18 @@ impl Setup {
         machine.ensure(None)?;
         let settings = Settings::read()?;
         let clients = Clients::open(&settings, anchor)?;
+        let is_upgrade = clients.list()?.enforced_by.is_none();
         clients.ensure_recorded()?;
         clients.warn_of_unconfirmed()?;
-        anchor_replacement::advance(&machine, &clients);
+        // An upgrade requires this run, and must leave the way back open.
+        if is_upgrade {
+            report.warn(
+                "the P-256 trust anchor is no longer recommended. Once all machines are upgraded, \
+                 and you need no rollback, run this command again to replace it",
+            );
+        } else {
+            anchor_replacement::advance(&machine, &clients);
+        }
         let listening = key_machine::await_ports(&service, &answers, cluster)?;
         let next = "For each web machine, run hsm setup --add-proxy NAME --out NAME.join";
         clients.finish(&format!("{listening}. {next}"))

@@ -8,7 +8,7 @@ use data_encoding::HEXLOWER;
 use hsm_certs::{Certificate, DnsName, to_pem};
 use keycore_wire::{
     AddClusterCertificate, ClusterCertificateStatus, ClusterCsr, ClusterCsrFor, ClusterName,
-    ClusterStatus, SetClusterCertificate,
+    ClusterStatus, ListClients, SetClusterCertificate,
 };
 use serde_json::{Value, json};
 
@@ -94,13 +94,38 @@ impl SetCertificate {
                 ),
             });
         }
+        let before = anchors(connection);
         let status = if self.keep_previous {
             connection.as_user_if_any(&AddClusterCertificate(request))?
         } else {
             connection.as_user_if_any(&request)?
         };
-        Ok(Output::new(describe(&status), to_json(&status)))
+        let mut output = Output::new(describe(&status), to_json(&status));
+        for old in before {
+            // A renewed anchor has the same key.
+            if old.public_key()? == anchor.public_key()? {
+                continue;
+            }
+            let subject = keycore_files::printable(&old.summary()?.subject);
+            output = output.note(if self.keep_previous {
+                format!("The engines also accept the clients of the trust anchor {subject}.")
+            } else {
+                format!(
+                    "The engines NO LONGER accept the clients of the trust anchor {subject}. Any \
+                     that are left fail when they next connect."
+                )
+            });
+        }
+        Ok(output)
     }
+}
+
+/// Returns the anchors that the engines trust, or none if they can't tell. Only notes depend on it.
+fn anchors(connection: &Connection) -> Vec<Certificate> {
+    let Ok(mut client) = connection.connect() else { return Vec::new() };
+    let Ok(list) = client.call(&ListClients { after: None }) else { return Vec::new() };
+    let both = [list.trust_anchor, list.previous_anchor];
+    both.iter().filter_map(|der| Certificate::from_pem(der).ok()).collect()
 }
 
 fn read(path: &Path) -> Result<Certificate, CliError> {

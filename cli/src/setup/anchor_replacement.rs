@@ -9,6 +9,7 @@ use keycore_wire::{AddClusterCertificate, KeyAlgorithm, RefusalCode, SetClusterC
 use super::clients::{self, Clients};
 use super::files;
 use super::key_machine::KeyMachine;
+use super::report::Report;
 use crate::error::CliError;
 
 /// The label of the new anchor's key.
@@ -23,7 +24,7 @@ pub(super) fn advance(machine: &KeyMachine<'_>, clients: &Clients<'_>) {
     if let Err(error) = try_advance(machine, clients) {
         let advice = error.advice().map(|advice| format!("; {advice}")).unwrap_or_default();
         machine.anchor.report.warn(format_args!(
-            "the P-256 trust anchor is no longer recommended, and is NOT replaced yet: \
+            "any P-256 trust anchor, which is no longer recommended, is NOT replaced yet: \
              {error}{advice}"
         ));
     }
@@ -36,7 +37,7 @@ fn try_advance(machine: &KeyMachine<'_>, clients: &Clients<'_>) -> Result<(), Cl
     // An operator's own CA is replaced by hand.
     let Some(algorithm) = anchor.algorithm(&current)? else { return Ok(()) };
     let is_old = algorithm == KeyAlgorithm::P256;
-    if !is_old && !list.has_previous_anchor {
+    if !is_old && list.previous_anchor.is_empty() {
         return Ok(());
     }
     let waiting =
@@ -56,7 +57,7 @@ fn try_advance(machine: &KeyMachine<'_>, clients: &Clients<'_>) -> Result<(), Cl
             };
             match outcome.map_err(CliError::from) {
                 Err(error) if error.is_refusal(RefusalCode::QuorumRequired) => {
-                    save_for_approval(&request, option)
+                    save_for_approval(&request, option, anchor.report)
                 }
                 outcome => outcome.map(drop),
             }
@@ -77,10 +78,15 @@ fn try_advance(machine: &KeyMachine<'_>, clients: &Clients<'_>) -> Result<(), Cl
 }
 
 /// Saves a request that needs approvals, and fails with the command that submits it.
-fn save_for_approval(request: &SetClusterCertificate, option: &str) -> Result<(), CliError> {
+fn save_for_approval(
+    request: &SetClusterCertificate,
+    option: &str,
+    report: &Report,
+) -> Result<(), CliError> {
     for (path, der) in [(NEXT_ANCHOR, &request.trust_anchor), (NEXT_CERTIFICATE, &request.chain[0])]
     {
-        files::replace(path.as_ref(), to_pem("CERTIFICATE", der).as_bytes(), files::PUBLIC)?;
+        // Existing files stay, because approvals for them may be pending.
+        files::ensure(path.as_ref(), files::PUBLIC, report, || Ok(to_pem("CERTIFICATE", der)))?;
     }
     Err(CliError::setup(
         CliError::REFUSED,

@@ -67,6 +67,48 @@ pub(super) fn remove(
     settings: &Settings,
     report: &Report,
 ) -> Result<Output, CliError> {
+    let remaining = rename_files(directory, name, report)?;
+    let not_yet = |reason: String, advice: &str| {
+        let problem = format!("{name} is NOT locked out yet: {reason}");
+        CliError::setup(CliError::TEMPORARY, problem, advice)
+    };
+    if settings.has_custodians() {
+        let advice = "restart and unseal the replicas one at a time, as under \"Unsealing by \
+                      custodians\" in docs/cluster.md. That completes this command";
+        return Err(not_yet("each engine must restart, and would be sealed".to_owned(), advice));
+    }
+    let mut reload = command(program::find("hsm-engine")?);
+    run(reload.args(["reload", "--config", ENGINE_CONFIGURATION]), "")
+        .map_err(|error| not_yet(error.to_string(), RETRY_ADVICE))?;
+    let mut text = format!("{name} is locked out of this machine");
+    if settings.has_cluster_table() {
+        text += ". Run this command on each of the cluster's other machines too";
+    }
+    Ok(report.finish_with(text, None).with("proxies", remaining.into()))
+}
+
+/// Like [`remove`], while the engines can't say whether they use the directory.
+pub(super) fn remove_offline(
+    directory: &Path,
+    name: &DnsName,
+    cause: &CliError,
+    report: &Report,
+) -> Result<Output, CliError> {
+    rename_files(directory, name, report)?;
+    Err(CliError::setup(
+        CliError::TEMPORARY,
+        format!("{name} is NOT locked out yet, although its file is renamed: {cause}"),
+        "restart the engines, so that they read the directory. Then unseal them if necessary, and \
+         run this command again",
+    ))
+}
+
+/// Marks the files with a client's certificate as removed, and returns the names of the others.
+fn rename_files(
+    directory: &Path,
+    name: &DnsName,
+    report: &Report,
+) -> Result<Vec<String>, CliError> {
     Owners::operators().check(directory, Kind::Directory)?;
     let [file, removed] = [ADMITTED, REMOVED].map(|it| directory.join(format!("{name}.{it}")));
     if files::exists(&file) {
@@ -90,23 +132,7 @@ pub(super) fn remove(
             remaining.push(other.file_stem().unwrap_or_default().to_string_lossy().into_owned());
         }
     }
-    let not_yet = |reason: String, advice: &str| {
-        let problem = format!("{name} is NOT locked out yet: {reason}");
-        CliError::setup(CliError::TEMPORARY, problem, advice)
-    };
-    if settings.has_custodians() {
-        let advice = "restart and unseal the replicas one at a time, as under \"Unsealing by \
-                      custodians\" in docs/cluster.md. That completes this command";
-        return Err(not_yet("each engine must restart, and would be sealed".to_owned(), advice));
-    }
-    let mut reload = command(program::find("hsm-engine")?);
-    run(reload.args(["reload", "--config", ENGINE_CONFIGURATION]), "")
-        .map_err(|error| not_yet(error.to_string(), RETRY_ADVICE))?;
-    let mut text = format!("{name} is locked out of this machine");
-    if settings.has_cluster_table() {
-        text += ". Run this command on each of the cluster's other machines too";
-    }
-    Ok(report.finish_with(text, None).with("proxies", remaining.into()))
+    Ok(remaining)
 }
 
 fn files_in(directory: &Path, extension: &str) -> Result<Vec<PathBuf>, CliError> {

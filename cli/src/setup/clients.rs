@@ -376,6 +376,9 @@ pub(super) fn admitted_names(list: &ClientPage) -> Vec<&str> {
 
 /// Returns the admitted machines that have not confirmed a certificate of the current anchor.
 pub(super) fn with_previous_anchor(list: &ClientPage) -> Vec<&str> {
+    if list.previous_anchor.is_empty() {
+        return Vec::new();
+    }
     let current = CertificateSha256(sha256(&list.trust_anchor));
     let in_use = list.clients.iter().filter(|client| !client.is_removed && !client.is_replaced);
     names(in_use.filter(|client| client.trust_anchor != current))

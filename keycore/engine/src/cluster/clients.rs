@@ -35,6 +35,7 @@ pub(crate) fn list(
     let more = found.len() > limit;
     found.truncate(limit);
     let identity = engine.cluster_identity();
+    let previous = identity.as_ref().and_then(|identity| identity.previous());
     let snapshot = engine.snapshot();
     let mut clients = Vec::new();
     for PlainRecord { content, .. } in found {
@@ -44,7 +45,7 @@ pub(crate) fn list(
         clients.push(ClientInfo { name, certificate, trust_anchor, user, is_removed, is_replaced });
     }
     Ok(ClientPage {
-        has_previous_anchor: identity.as_ref().is_some_and(|it| it.previous().is_some()),
+        previous_anchor: previous.map(|it| it.trust_anchor().to_vec()).unwrap_or_default(),
         trust_anchor: identity.map(|it| it.trust_anchor().to_vec()).unwrap_or_default(),
         enforced_by: required.map(|required| required.content.enforced_by),
         clients,

@@ -4,7 +4,7 @@
 use keycore_store::RecordId;
 use keycore_wire::{
     CertificationRequest, ClusterCsr, ClusterStatus, KeyAlgorithm, MAX_CLUSTER_CERTIFICATES,
-    Secret, SetClusterCertificate,
+    RefusalCode, Secret, SetClusterCertificate,
 };
 
 use crate::cluster::lifecycle;
@@ -20,6 +20,7 @@ use crate::store::transaction::Transaction;
 
 mod certificate;
 mod request;
+mod upgraded;
 
 /// Maximum length of a request about the identity, in bytes: the certificates and their lengths.
 pub(crate) const MAX_REQUEST: usize = MAX_CLUSTER_CERTIFICATES + 64;
@@ -92,18 +93,22 @@ pub(crate) fn set_certificate(
     };
     engine.transact_as(permission, |txn| {
         check_requester(engine, permission, txn)?;
-        install(txn, &certificate, &valid.spki, previous)
+        if install(txn, &certificate, &valid.spki, previous)? != SINGLETON_ID {
+            upgraded::check_all(engine, txn)?;
+        }
+        Ok(())
     })?;
     lifecycle::status(engine, permission)
 }
 
 /// Makes `certificate` the current one, and deletes the keys and certificates that are not kept.
+/// Returns the id of its record.
 fn install(
     txn: &mut Transaction<'_>,
     certificate: &ClusterCertificate,
     spki: &[u8],
     previous: Previous,
-) -> Result<(), Denial> {
+) -> Result<RecordId, Denial> {
     let keys = txn.scan::<IdentityKey>(None, None, MAX_KEYS)?;
     let certificates = txn.scan::<ClusterCertificate>(None, None, MAX_KEYS)?;
     let mut matching = None;
@@ -134,7 +139,8 @@ fn install(
         txn.delete::<ClusterCertificate>(old.id, old.version);
     }
     let before = certificates.iter().find(|it| it.id == id).map(|it| it.version);
-    txn.put(id, before, certificate, Vec::new(), None)
+    txn.put(id, before, certificate, Vec::new(), None)?;
+    Ok(id)
 }
 
 /// Returns the identity that stays beside a new one from `anchor`.
@@ -148,9 +154,9 @@ fn identity_to_keep(
         return Ok(previous);
     }
     if previous.is_some() {
-        return Err(Denial::cluster_state(
-            "the cluster already has two trust anchors; once all clients use the current one, set              its certificate without --keep-previous",
-        ));
+        let detail = "the cluster already has two trust anchors, so --keep-previous accepts only \
+                      a certificate from the newer one";
+        return Err(Denial::new(RefusalCode::InvalidCertificate, detail));
     }
     Ok(Some(current.id))
 }

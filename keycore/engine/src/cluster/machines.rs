@@ -15,11 +15,19 @@ use crate::store::{machine_uids, user_index, user_lists};
 pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> MachineList {
     let local_machine = engine.options.machine();
     let revision = engine.snapshot().revision.0;
-    let machines = match &engine.sharing {
+    MachineList {
+        own: local_machine,
+        revision,
+        contact: engine.contact(now),
+        machines: all(engine),
+    }
+}
+
+pub(super) fn all(engine: &Engine) -> Vec<MachineStatus> {
+    match &engine.sharing {
         Some(sharing) => sharing.link().machines().into_iter().map(status).collect(),
         None => Vec::new(),
-    };
-    MachineList { own: local_machine, revision, contact: engine.contact(now), machines }
+    }
 }
 
 /// Reports this engine's contact with the shared store.

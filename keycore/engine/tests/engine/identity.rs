@@ -140,7 +140,7 @@ fn has_key_of(identity: &ClusterIdentity, csr: &[u8]) -> bool {
     Request::parse(csr).verifies(b"a handshake", &identity.sign(b"a handshake").unwrap())
 }
 
-fn csr_for(client: &mut Client, algorithm: KeyAlgorithm) -> Vec<u8> {
+pub(crate) fn csr_for(client: &mut Client, algorithm: KeyAlgorithm) -> Vec<u8> {
     client.call(&ClusterCsrFor { request: csr_request(), algorithm }).unwrap().der
 }
 
@@ -201,7 +201,7 @@ fn a_previous_identity_stays_until_a_certificate_is_set_without_it() {
         assert_identities(&new_ca, Some((&old_ca, &old)));
     }
     for ca in [&old_ca, &third_ca] {
-        assert_eq!(root.refused(&add(ca)), RefusalCode::WrongClusterState);
+        assert_eq!(root.refused(&add(ca)), RefusalCode::InvalidCertificate);
     }
     new_ca.set(&mut root, &new).unwrap();
     assert_identities(&new_ca, None);

@@ -451,7 +451,7 @@ fn client_page() -> ClientPage {
     let trust_anchor = vec![0x30, 0x00];
     ClientPage {
         trust_anchor,
-        has_previous_anchor: false,
+        previous_anchor: Vec::new(),
         enforced_by: Some(vec![0, 1]),
         clients: vec![client],
         more: false,

@@ -389,6 +389,12 @@ fn custodians_unseal_each_machine() {
     // Without saved answers, it resembles a machine that was added by hand.
     keys2.run("mv /etc/hsm-engine/setup.toml .").success();
     assert_fails(&keys2.run("hsm setup --engines-only"), 1, "the engines are sealed");
+    let engine = read(keys2, ENGINE);
+    write(keys2, ENGINE, &format!("allow-clients = '/etc/clients'\n{engine}"));
+    keys2.run("mkdir /etc/clients && touch /etc/clients/web1.pem").success();
+    assert_fails(&keys2.run("hsm setup --remove-proxy web1"), 75, "its file is renamed");
+    keys2.run("rm /etc/clients/web1.removed").success();
+    write(keys2, ENGINE, &engine);
     keys2.run("mv setup.toml /etc/hsm-engine").success();
     unseal(keys2);
     keys2.run(&join_command(2)).success();

@@ -141,7 +141,7 @@ fn clients_of_both_anchors_connect_until_the_previous_one_is_dropped() {
         run(&mut installation.command(&binary("hsm"), &arguments)).code == Some(0)
     };
     let clients = [("ca", "client"), ("both", "client"), ("both", "new"), ("ca-2", "new")];
-    for expected in [[true; 4], [false, false, true, true]] {
+    for (expected, is_dropped) in [([true; 4], true), ([false, false, true, true], false)] {
         for engine in installation.addresses() {
             hsm_e2e::wait::eventually("the engine has applied it", || {
                 clients.map(|(ca, client)| connects(&engine, ca, client)) == expected
@@ -152,7 +152,10 @@ fn clients_of_both_anchors_connect_until_the_previous_one_is_dropped() {
         assert_eq!(report.contains("the previous trust anchor (p256)"), expected[0], "{report}");
         // Once dropped, it is an ordinary CA.
         assert_eq!(report.contains("the CA key trust-anchor"), !expected[0], "{report}");
-        installation.as_user("alice", set).success();
+        let output = installation.as_user("alice", set);
+        let note = "NO LONGER accept the clients of the trust anchor CN=HSM CA";
+        assert_eq!(output.stderr.contains(note), is_dropped, "{output:?}");
+        output.success();
     }
 }
 

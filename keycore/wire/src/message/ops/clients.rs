@@ -27,8 +27,9 @@ pub struct ClientPage {
     /// the cluster has a certificate.
     #[serde(with = "serde_bytes")]
     pub trust_anchor: Vec<u8>,
-    /// Whether the engines also accept the clients of the anchor that this one replaces.
-    pub has_previous_anchor: bool,
+    /// The CA that this one replaces, while the engines also accept its clients; otherwise empty.
+    #[serde(with = "serde_bytes")]
+    pub previous_anchor: Vec<u8>,
     /// The machines whose engines have confirmed that they refuse all other clients. It is `None`
     /// before [`RequireAdmission`].
     pub enforced_by: Option<Vec<u16>>,
