@@ -162,7 +162,7 @@ async fn renew(
         let failure = renewal.failure.filter(|_| next.is_due);
         return (next, failure);
     }
-    let outcome = client.order_with_timeout(site, &mut progress).await;
+    let outcome = client.order_with_timeout(site, &mut progress, &mut schedule).await;
     let pause = progress.pause(SystemTime::now());
     match outcome {
         Ok(()) => {

@@ -366,6 +366,7 @@ impl AcmeClient {
         &self,
         site: &AcmeSite,
         progress: &mut Progress,
+        schedule: &mut Schedule,
     ) -> Result<(), AcmeError> {
         let mut settings = self.settings_of(site);
         let _sequential_guard = if settings.dns_sequential {
@@ -376,7 +377,7 @@ impl AcmeClient {
         let started = SystemTime::now();
         let limit = self.attempt_timeout.saturating_add(site.propagation_time(&settings));
         let mut limit = limit.saturating_mul(site.orders_per_dns_queue(&settings));
-        let at_risk = self.names_at_risk(site, progress).await;
+        let at_risk = self.names_at_risk(site, progress, schedule).await;
         let mut failed = FailedNames::default();
         if !at_risk.is_empty() {
             failed = FailedNames::collecting();

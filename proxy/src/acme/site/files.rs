@@ -148,7 +148,7 @@ impl AcmeClient {
             self.fail_unprepared(site, progress, failure).await;
             return None;
         }
-        let failure = self.order_with_timeout(site, progress).await.err();
+        let failure = self.order_with_timeout(site, progress, schedule).await.err();
         if failure.is_none() {
             (schedule.fraction, schedule.window) = (random_fraction(), None);
             schedule.has_applied_settings = true;

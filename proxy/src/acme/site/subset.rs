@@ -34,7 +34,12 @@ impl NamesAtRisk {
 
 impl AcmeClient {
     /// Returns no name for a new site, whose first order gets all names or fails.
-    pub(super) async fn names_at_risk(&self, site: &AcmeSite, progress: &Progress) -> NamesAtRisk {
+    pub(super) async fn names_at_risk(
+        &self,
+        site: &AcmeSite,
+        progress: &Progress,
+        schedule: &mut Schedule,
+    ) -> NamesAtRisk {
         let names = site.names.as_slice();
         if names.len() == 1 {
             return NamesAtRisk::default();
@@ -47,18 +52,18 @@ impl AcmeClient {
         let mut uncertified = names.to_vec();
         uncertified.retain(|name| !certified.iter().any(|it| name_covers(it, &name.to_string())));
         let all = match &own {
-            Some(chain) if !self.is_ending(site, chain).await => uncertified.clone(),
+            Some(chain) if !self.is_ending(site, chain, schedule).await => uncertified.clone(),
             _ => names.to_vec(),
         };
         NamesAtRisk { all, uncertified }
     }
 
     /// Whether the site's certificate expires soon, or is unusable already.
-    async fn is_ending(&self, site: &AcmeSite, chain: &Chain) -> bool {
+    async fn is_ending(&self, site: &AcmeSite, chain: &Chain, schedule: &mut Schedule) -> bool {
         if OffsetDateTime::now_utc() >= renewal::subset_time(chain) || site.is_revoked().await {
             return true;
         }
-        let window = Schedule::new().suggested_window(self, site, chain).await;
+        let window = schedule.suggested_window(self, site, chain).await;
         if window.is_some_and(|it| it.suggests_revocation(chain, OffsetDateTime::now_utc())) {
             return true;
         }

@@ -70,11 +70,12 @@ async fn sequential_orders_of_two_sites_do_not_overlap() {
     let mut fixture = fixture(program, resolver).await;
     fixture.client.settings.dns_check = false;
     fixture.client.settings.dns_sequential = true;
-    let Fixture { client, site, progress, .. } = &mut fixture;
+    let Fixture { client, site, progress, schedule, .. } = &mut fixture;
     let mut other = progress.clone();
+    let mut other_schedule = crate::acme::site::Schedule::new();
     let (first, second) = tokio::join!(
-        client.order_with_timeout(site, progress),
-        client.order_with_timeout(site, &mut other)
+        client.order_with_timeout(site, progress, schedule),
+        client.order_with_timeout(site, &mut other, &mut other_schedule)
     );
     first.and(second).unwrap();
     let log = hook_log(directory.path());
