@@ -44,6 +44,8 @@ pub(super) struct Account {
     pub(super) contacts: Option<BTreeSet<String>>,
     /// Whether the CA has just created it.
     pub(super) is_new: bool,
+    /// The warning about a second account at this CA, which another of the keys has.
+    pub(super) rival_warning: Option<String>,
 }
 
 impl Account {
@@ -114,22 +116,35 @@ impl Registrar<'_> {
     /// Returns the account of the best key that has one.
     ///
     /// An intruder can create a successor, or register a key that has given its account away. So
-    /// between these two keys, the accepted account wins.
+    /// between these two keys, the accepted account wins. The intruder can change that record too,
+    /// so the operator is warned of both.
     pub(super) async fn find(
         &self,
         known: Option<KnownUrls<'_>>,
     ) -> Result<Option<Account>, AcmeError> {
         let last = known.map(|urls| urls.last);
         let is_accepted = |account: &Account| known.is_none_or(|it| *it.accepted == account.url);
-        let successor = match self.find_among(&[KeyKind::Successor], last).await {
-            Ok(Some(account)) if is_accepted(&account) => return Ok(Some(account)),
-            other => other,
-        };
+        let successor = self.find_among(&[KeyKind::Successor], last).await;
         let earlier = self.find_among(&[KeyKind::Restricted, KeyKind::Unrestricted], last).await;
         match (successor, earlier) {
-            (_, Ok(Some(account))) if is_accepted(&account) => Ok(Some(account)),
+            (Ok(Some(new)), Ok(Some(old))) if new.url != old.url => {
+                let (mut used, other) =
+                    if is_accepted(&old) && !is_accepted(&new) { (old, new) } else { (new, old) };
+                used.rival_warning = Some(format!(
+                    "acme: the account {} is used, but the key {} has a second one, {}. An \
+                     intruder or a proxy of 0.7.0 has registered one of them. Run hsm key disable \
+                     for the key of the one that is not yours, as your CAA records show, and then \
+                     hsm-proxy acme account --accept",
+                    used.url,
+                    other.key().label,
+                    other.url
+                ));
+                Ok(Some(used))
+            }
+            (Ok(Some(account)), _) => Ok(Some(account)),
+            (Err(_), Ok(Some(account))) if is_accepted(&account) => Ok(Some(account)),
             (Ok(None), earlier) => earlier,
-            (successor, _) => successor,
+            (Err(error), _) => Err(error),
         }
     }
 
@@ -157,7 +172,13 @@ impl Registrar<'_> {
             // Without a URL, the caller registers, for which the CA returns an existing account.
             let Some(url) = known.cloned() else { continue };
             let Ok(target) = url.as_str().parse() else { continue };
-            let account = Account { signer: self.signer(key), url, contacts: None, is_new: false };
+            let account = Account {
+                signer: self.signer(key),
+                url,
+                contacts: None,
+                is_new: false,
+                rival_warning: None,
+            };
             match account.send(&target, &AcmePayload::Read).await {
                 Err(it) if it.is("accountDoesNotExist") => {}
                 // The other key may have the account.
@@ -249,6 +270,7 @@ impl Registrar<'_> {
             url: field(&location(&reply)?.to_string())?,
             contacts,
             is_new: reply.status == StatusCode::CREATED,
+            rival_warning: None,
         })
     }
 

@@ -175,6 +175,7 @@ impl Operator<'_> {
         let record = AccountRecord::new(account, self.record().await?.as_ref());
         let warnings = [
             record.replacement_warning(),
+            account.rival_warning.clone(),
             record.contact_warning(self.registrar.settings),
             account.key().unrestricted_warning(),
             (!account.key().is_confined)

@@ -12,7 +12,6 @@ use crate::config::{AcmeKeyAlgorithm, AcmeSettings};
 use crate::signing::CertificateKeys;
 use crate::signing::engine_keys::algorithm::from_spki;
 
-/// The type of new keys if `key-type` is unset.
 /// How long a rotated key is kept beyond one certificate lifetime. Other proxies may have obtained
 /// a certificate for it just before the rotation.
 const GRACE_MARGIN: Duration = Duration::from_secs(24 * 3600);

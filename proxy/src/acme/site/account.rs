@@ -35,6 +35,9 @@ impl AcmeClient {
             }
         };
         self.use_key(account.key()).await;
+        if let Some(warning) = account.rival_warning.clone() {
+            self.warn_once(warning).await;
+        }
         if let Some(objects) = &self.objects {
             let record = AccountRecord::new(&account, stored.as_ref());
             self.report_changes(Some(&record)).await;

@@ -224,3 +224,23 @@ fn only_an_unrestricted_key_yields_a_certificate_or_the_account() {
     fixture.renew();
     assert_eq!(Intruder::new(&fixture, "ordinary").attack(), (true, true));
 }
+
+#[test]
+#[ignore = "needs pebble"]
+fn a_second_account_is_reported_until_its_key_is_disabled() {
+    let fixture = Fixture::new();
+    fixture.create_restricted("account-restricted", keycore_wire::KeyAlgorithm::P256);
+    let mut intruder = Intruder::new(&fixture, "account-restricted");
+    let own = fixture.acme("restrict", "key: account-restricted-p384");
+    let register =
+        AcmePayload::NewAccount { terms_agreed: true, contacts: Vec::new(), binding: None };
+    let url = text(&intruder.directory["newAccount"]);
+    let second = intruder.send(&url, &register).unwrap().header("location").to_owned();
+    assert_ne!(second, own);
+    let warning = format!("the key account-restricted has a second one, {second}");
+    assert_eq!(fixture.acme("account", &warning), own);
+
+    fixture.hsm("key disable account-restricted");
+    assert_eq!(fixture.acme("account --accept", "key: account-restricted-p384"), own);
+    assert!(!fixture.proxy.command(&["acme", "account"]).success().contains("warning"));
+}

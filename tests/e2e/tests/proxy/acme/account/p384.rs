@@ -7,7 +7,7 @@ use crate::stolen_proxy::log_in;
 
 impl Fixture {
     /// Creates a restricted key, as an earlier release or an intruder does.
-    fn create_restricted(&self, label: &str, algorithm: KeyAlgorithm) {
+    pub(super) fn create_restricted(&self, label: &str, algorithm: KeyAlgorithm) {
         let mut request = IdempotencyKey([0; 16]);
         aws_lc_rs::rand::fill(&mut request.0).unwrap();
         let create = CreateKey::acme_account(request, label.parse().unwrap(), algorithm);
