@@ -62,6 +62,9 @@ pub(super) fn wrap(
     key: ObjectHandle,
     secret: &[u8],
 ) -> Result<Wrapped, Fault> {
+    if objects::flag(session, key, AttributeType::Extractable)? == Some(true) {
+        return Err(Fault::refused("the AES key is extractable: choose another, or omit --key"));
+    }
     let mut iv = [0; IV_LEN];
     aws_lc_rs::rand::fill(&mut iv).map_err(|_| Fault::refused("no random numbers"))?;
     let blocks = session
@@ -89,9 +92,6 @@ pub(super) fn unwrap(
 }
 
 fn prove(session: &TokenSession, key: ObjectHandle) -> Result<(), Fault> {
-    if objects::flag(session, key, AttributeType::Extractable)? == Some(true) {
-        return Err(Fault::refused("the AES key is extractable"));
-    }
     wrap(session, key, &[0; KEY_LEN as usize]).map(drop)
 }
 

@@ -97,6 +97,16 @@ fn an_aes_key_is_added_beside_an_old_key_whose_files_still_open() {
 
 #[test]
 #[ignore = "needs softhsm, opensc"]
+fn an_extractable_aes_key_is_refused() {
+    let device = TestDevice::test_token();
+    tool(&device, "--keygen --key-type AES:32 --extractable --label weak --id 77");
+    let arguments = ["--cluster", &"ab".repeat(16), "--key", "pkcs11:object=weak"];
+    let output = run_link(&device, "wrap-unseal", &arguments);
+    assert!(output.stderr.contains("the AES key is extractable"), "{output:?}");
+}
+
+#[test]
+#[ignore = "needs softhsm, opensc"]
 fn a_failing_device_gets_no_weaker_key() {
     let device = TestDevice::test_token();
     let failure = ck::CKR_DEVICE_ERROR;
