@@ -221,7 +221,9 @@ impl ServerCertVerifier for ChainRecorder {
 /// the bytes, because the engine is in another network namespace, and its OpenSSL may lack ML-KEM.
 fn chain(shell: impl Fn(&str) -> String) -> Option<Vec<Vec<u8>>> {
     let recorder = Arc::new(ChainRecorder::default());
-    let config = tls::client().dangerous().with_custom_certificate_verifier(recorder.clone());
+    let config = tls::client()
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::<ChainRecorder>::clone(&recorder));
     let name = "hsm.internal".try_into().expect("a valid name");
     let mut client =
         ClientConnection::new(Arc::new(config.with_no_client_auth()), name).expect("a client");

@@ -25,7 +25,7 @@ pub(crate) fn message(
     };
     match &request.payload {
         AcmePayload::Finalize { site_key, csr } => {
-            check_certified_key(&find_own(*site_key)?.0, csr)?
+            check_certified_key(&find_own(*site_key)?.0, csr)?;
         }
         AcmePayload::GiveAccount { successor, new_key, .. } => {
             let (successor, restrictions) = find_own(*successor)?;

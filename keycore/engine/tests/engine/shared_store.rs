@@ -484,7 +484,7 @@ fn the_p256_key_is_replaced_only_once_every_machine_has_confirmed_its_release() 
     let cluster = Cluster::active(1);
     let mut root = cluster.engines[0].client_of("root");
     let ca = crate::identity::Ca::new();
-    let old = crate::identity::csr_for(&mut root, keycore_wire::KeyAlgorithm::P256);
+    let old = crate::identity::csr_for(&mut root, KeyAlgorithm::P256);
     ca.set(&mut root, &old).unwrap();
     // The present key can be renewed at any time.
     ca.set(&mut root, &old).unwrap();

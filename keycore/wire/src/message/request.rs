@@ -105,7 +105,6 @@ macro_rules! operations {
 
         /// A request as an engine sees it, borrowed from its frame.
         #[derive(Debug)]
-        #[expect(clippy::large_enum_variant, reason = "a box would cost an allocation")]
         pub enum Request<'a> {
             $(#[doc = concat!("See [`", stringify!($name), "`](crate::", stringify!($name), ").")]
               $name($crate::$name $(<$life>)?),)*
