@@ -2,6 +2,7 @@
 
 mod anchor;
 mod network;
+mod post_quantum;
 mod upgrade;
 
 use hsm_e2e::{CommandOutput, KeyInventory, Machine, tool, wait};

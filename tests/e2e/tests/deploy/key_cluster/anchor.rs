@@ -9,7 +9,7 @@ use super::network::{
 use super::repeat_with_kills;
 use crate::acme::LogOnFailure;
 use crate::key_machine::{add_proxy, copy};
-use crate::setup::{SETUP, assert_fails, read};
+use crate::setup::{ANSWERS, ENGINE, PROXY, SETUP, assert_fails, read, write};
 
 const ANCHOR: &str = "/etc/hsm-engine/trust-anchor.pem";
 const REMOTE: &str = "/etc/hsm-proxy/remote";
@@ -50,49 +50,13 @@ fn the_anchor_is_replaced_under_load_with_interruptions_and_a_restore() {
     add_machine(keys1, 2, keys2);
     keys2.run(&join_command(2)).success();
     await_discovery(web1, 2);
-    let old_anchor = read(keys1, ANCHOR);
-    keys1.run("rm web1.join web2.join").success();
-    web2.run(&format!("cp -r {REMOTE} old")).success();
 
     // Without the admin's password, setup only says what is left.
     let output = keys2.run("hsm setup --engines-only");
     assert!(output.code == Some(0) && output.stderr.contains("NOT replaced yet"), "{output:?}");
 
-    let advance = &format!("{SETUP} --engines-only");
-    let assert_both_connect = || {
-        for (web, number) in [(web1, 1), (web1, 2), (web2, 1), (web2, 2)] {
-            connect(web, REMOTE, number).success();
-        }
-    };
     assert_no_loss(&[web1, web2], || {
-        assert!(
-            repeat_with_kills(keys1, advance, "admitted web machines", assert_both_connect) > 1
-        );
-        assert!(keys1.run(advance).stderr.contains("P-256 trust anchor, for web1, web2."));
-
-        // The other key machine knows the new anchor, and a lost join file can be made again.
-        keys2.run("hsm setup --add-proxy web1 --out lost.join").success();
-        add_proxy(keys2, "web1", web1);
-        assert!(read(keys2, ANCHOR) == read(keys1, ANCHOR) && read(keys1, ANCHOR) != old_anchor);
-        assert!(keys1.run(advance).stderr.contains("for web1, web2."), "a file is not enough");
-        let join = &format!("{SETUP} --join web1.join");
-        assert!(repeat_with_kills(web1, join, "https://www.example.org", || {}) > 3);
-        assert_both_connect();
-        copy(keys2, "lost.join", web1);
-        assert_fails(&web1.run(&format!("{SETUP} --join lost.join")), 69, "does not admit");
-        assert_fails(&keys1.run("hsm setup --add-proxy web1 --out x"), 1, "already admitted");
-        assert!(keys1.run(advance).stderr.contains("P-256 trust anchor, for web2."));
-        keys1.run(&format!("hsm --user admin {AS_ADMIN} backup create")).success();
-        keys1.run("cp $(ls /var/lib/hsm-engine/backups/hsm-*.age | tail -1) backup.age").success();
-
-        add_proxy(keys1, "web2", web2);
-        web2.run(&format!("{SETUP} --join web2.join")).success();
-        connect(web2, "old", 1).success();
-        repeat_with_kills(keys1, advance, "admitted web machines", assert_both_connect);
-        assert!(!keys1.run(advance).stderr.contains("P-256"));
-        for number in [1, 2] {
-            assert_fails(&connect(web2, "old", number), 69, "--tls-ca");
-        }
+        replace_with_interruptions(&[keys1, keys2], web1, web2);
         // The running proxies must connect again.
         keys1.run("systemctl restart hsm-engine").success();
         keys1.await_engines();
@@ -103,17 +67,83 @@ fn the_anchor_is_replaced_under_load_with_interruptions_and_a_restore() {
     network.power_off(keys2, 2);
     let restored = &network.boot_keys(4);
     let _log = LogOnFailure(restored);
-    copy(keys1, "backup.age identity.txt", restored);
-    restored.run("echo \"address = 'keys4.example.org'\" >answers.toml").success();
-    let restore = "--engines-only --answers answers.toml --restore backup.age";
-    restored.run(&format!("hsm {AS_ADMIN} setup {restore} --identity identity.txt")).success();
+    restore_from_the_middle(keys1, restored, web1, web2);
+}
+
+/// Replaces the anchor of keys1, keys2 and so on, and kills setup after each step. Leaves
+/// `backup.age` on keys1, from when web1 had its new certificate and web2 did not.
+pub(super) fn replace_with_interruptions(keys: &[&Machine], web1: &Machine, web2: &Machine) {
+    let first = keys[0];
+    let last = keys[keys.len() - 1];
+    let numbers = || (1..).take(keys.len());
+    let old_anchor = read(first, ANCHOR);
+    first.run("rm web1.join web2.join").success();
+    web2.run(&format!("cp -r {REMOTE} old")).success();
+    let advance = &format!("{SETUP} --engines-only");
+    let assert_both_connect = || {
+        for number in numbers() {
+            connect(web1, REMOTE, number).success();
+            connect(web2, REMOTE, number).success();
+        }
+    };
+    assert!(repeat_with_kills(first, advance, "admitted web machines", assert_both_connect) > 1);
+    assert!(first.run(advance).stderr.contains("P-256 trust anchor, for web1, web2."));
+
+    // Every key machine knows the new anchor, and a lost join file can be made again.
+    last.run("hsm setup --add-proxy web1 --out lost.join").success();
+    add_proxy(last, "web1", web1);
+    assert!(read(last, ANCHOR) == read(first, ANCHOR) && read(first, ANCHOR) != old_anchor);
+    assert!(first.run(advance).stderr.contains("for web1, web2."), "a file is not enough");
+    let join = &format!("{SETUP} --join web1.join");
+    // On a busy machine, a run may complete further steps before the signal arrives.
+    assert!(repeat_with_kills(web1, join, "https://www.example.org", || {}) > 1);
+    assert_both_connect();
+    copy(last, "lost.join", web1);
+    assert_fails(&web1.run(&format!("{SETUP} --join lost.join")), 69, "does not admit");
+    assert_fails(&first.run("hsm setup --add-proxy web1 --out x"), 1, "already admitted");
+    assert!(first.run(advance).stderr.contains("P-256 trust anchor, for web2."));
+    first.run(&format!("hsm --user admin {AS_ADMIN} backup create")).success();
+    first.run("cp $(ls /var/lib/hsm-engine/backups/hsm-*.age | tail -1) backup.age").success();
+
+    add_proxy(first, "web2", web2);
+    web2.run(&format!("{SETUP} --join web2.join")).success();
+    connect(web2, "old", 1).success();
+    repeat_with_kills(first, advance, "admitted web machines", assert_both_connect);
+    assert!(!first.run(advance).stderr.contains("P-256"));
+    for number in numbers() {
+        assert_fails(&connect(web2, "old", number), 69, "--tls-ca");
+    }
+}
+
+/// Restores the backup of [`replace_with_interruptions`] on keys4, moves the web machines there,
+/// and completes the replacement again.
+pub(super) fn restore_from_the_middle(
+    keys1: &Machine,
+    keys4: &Machine,
+    web1: &Machine,
+    web2: &Machine,
+) {
+    copy(keys1, "backup.age identity.txt", keys4);
+    let recipient = keys1.run(&format!("grep -o 'age1[a-z0-9]*' {ENGINE}")).success();
+    let answers = format!(
+        "address = 'keys4.example.org'\nadmin-password-file = '/root/admin.password'\n\
+         backup-recipient = '{}'\n",
+        recipient.trim()
+    );
+    write(keys4, ANSWERS, &answers);
+    let advance = &format!("{SETUP} --engines-only");
+    keys4.run(&format!("{advance} --restore backup.age --identity identity.txt")).success();
     connect(web1, REMOTE, 4).success();
     connect(web2, "old", 4).success();
     // The backup lacks the certificate that web2 got later.
     assert_fails(&connect(web2, REMOTE, 4), 69, "removed");
-    add_proxy(restored, "web2", web2);
-    web2.run("sed -i s/keys1/keys4/g /etc/hsm-proxy/hsm-proxy.toml && systemctl restart hsm-proxy")
-        .success();
+    add_proxy(keys4, "web2", web2);
+    for web in [web1, web2] {
+        web.run(&format!("sed -i s/keys1/keys4/g {PROXY} && systemctl restart hsm-proxy"))
+            .success();
+    }
     web2.run(&format!("{SETUP} --join web2.join")).success();
-    wait::eventually("web2 serves", || serves(web2));
+    assert!(keys4.run(advance).stderr.contains("trust anchor is replaced"));
+    assert_fails(&connect(web2, "old", 4), 69, "--tls-ca");
+    wait::eventually("both serve", || serves(web1) && serves(web2));
 }

@@ -9,7 +9,8 @@ use crate::setup::{ANSWERS, SETUP, self_signed, write};
 /// The admin's password, for a command that runs without a terminal.
 pub(super) const AS_ADMIN: &str = "--password-file /root/admin.password";
 
-const UNITS: &str = "hsm-engine hsm-store-link hsm-etcd";
+/// A pattern, because a single key machine has neither a link nor etcd.
+const UNITS: &str = "'hsm-*.service'";
 
 const VISIT: &str = "curl -fsS --max-time 60 --cacert /etc/site.pem --connect-to ::127.0.0.1 \
                      https://www.example.org/ -o /dev/null";

@@ -11,14 +11,49 @@ use crate::acme::LogOnFailure;
 use crate::key_machine::{add_proxy, copy, data};
 use crate::setup::{ANSWERS, ENGINE, PROXY, SETUP, assert_fails, read, write};
 
-fn install(machine: &Machine, directory: &str, programs: &str) {
+pub(super) fn install(machine: &Machine, directory: &str, programs: &str) {
     machine.run(&format!("cd {directory}; install -t /usr/local/bin {programs}")).success();
 }
 
-/// Replaces a running service as docs/upgrade.md says.
-fn upgrade(machine: &Machine, service: &str, programs: &str) {
-    install(machine, "target/release", programs);
-    machine.run(&format!("systemctl kill -s USR2 --kill-who=main {service}")).success();
+/// Runs the first setup of 0.7.0, which does not configure backups, and adds them.
+pub(super) fn set_up_old_key_machine(keys: &Machine, more_answers: &str) {
+    let created = keys.run("hsm backup keygen --out identity.txt").success();
+    let recipient = created.split('"').find(|word| word.starts_with("age1")).unwrap();
+    let answers = "address = 'keys1.example.org'\nadmin-password-file = '/root/admin.password'\n";
+    write(keys, ANSWERS, &format!("{answers}{more_answers}"));
+    keys.run(&format!("{SETUP} --engines-only")).success();
+    let backups = "[backup]\ndirectory = '/var/lib/hsm-engine/backups'\n";
+    write(keys, ENGINE, &format!("{}{backups}recipients = ['{recipient}']\n", read(keys, ENGINE)));
+}
+
+/// Replaces the running engines as docs/upgrade.md says.
+pub(super) fn upgrade_engines(keys: &Machine) {
+    install(keys, "target/release", "hsm hsm-engine hsm-store-link");
+    keys.run("systemctl kill -s USR2 --kill-who=main hsm-engine").success();
+    wait::eventually("the upgrade", || keys.log().contains("all engines run the new program"));
+}
+
+/// Replaces the running proxy as docs/upgrade.md says.
+pub(super) fn upgrade_proxy(web: &Machine) {
+    install(web, "target/release", "hsm hsm-proxy");
+    hand_over(web);
+}
+
+fn hand_over(web: &Machine) {
+    let main_pid = || web.run("systemctl show --value -p MainPID hsm-proxy").success();
+    let before = main_pid();
+    web.run("systemctl kill -s USR2 --kill-who=main hsm-proxy").success();
+    wait::eventually("the new proxy serves", || main_pid() != before);
+}
+
+/// Deletes an upgraded web machine's password as setup says.
+pub(super) fn delete_password(web: &Machine) {
+    let output = web.run(SETUP);
+    assert!(output.stderr.contains("delete any `password-file`"), "{output:?}");
+    write(web, PROXY, &read(web, PROXY).replace("password-file", "# password-file"));
+    hand_over(web);
+    web.run("rm /etc/hsm-proxy/remote/password").success();
+    wait::eventually("the site is served", || serves(web));
 }
 
 fn list_keys(web: &Machine, number: u8, port: u16, login: &str) -> CommandOutput {
@@ -53,18 +88,7 @@ fn a_key_machine_of_the_previous_release_is_converted_and_grows_under_load() {
     for web in [web1, web2] {
         install(web, old, "hsm hsm-proxy");
     }
-    // That release's setup does not configure backups.
-    let created = keys1.run("hsm backup keygen --out identity.txt").success();
-    let recipient = created.split('"').find(|word| word.starts_with("age1")).unwrap();
-    let answers = "address = 'keys1.example.org'\nadmin-password-file = '/root/admin.password'\n";
-    write(keys1, ANSWERS, answers);
-    keys1.run(&format!("{SETUP} --engines-only")).success();
-    let backups = "[backup]\ndirectory = '/var/lib/hsm-engine/backups'\n";
-    write(
-        keys1,
-        ENGINE,
-        &format!("{}{backups}recipients = ['{recipient}']\n", read(keys1, ENGINE)),
-    );
+    set_up_old_key_machine(keys1, "");
     join_web_machine(keys1, "web1", web1);
     join_web_machine(keys1, "web2", web2);
     keys1.run("hsm setup --add-proxy unused --out unused.join").success();
@@ -76,9 +100,10 @@ fn a_key_machine_of_the_previous_release_is_converted_and_grows_under_load() {
     keys1.run("cd /etc/hsm-engine/clients; cp web2.removed web2.restored").success();
 
     assert_no_loss(&[web1], || {
-        upgrade(keys1, "hsm-engine", "hsm hsm-engine hsm-store-link");
-        wait::eventually("the upgrade", || keys1.log().contains("all engines run the new program"));
-        let converted = data(keys1.run("hsm --output json setup --engines-only"));
+        upgrade_engines(keys1);
+        // This also begins the anchor's replacement, so the cluster grows with two anchors.
+        let converted = data(keys1.run(&format!("{SETUP} --output json --engines-only")));
+        assert!(converted["warnings"].to_string().contains("trust anchor, for unused, web1."));
         assert_eq!(converted["proxies"], serde_json::json!(["unused", "web1"]));
         assert_refused(web2, &[1]);
         for (number, keys) in [(2, keys2), (3, keys3)] {
@@ -91,16 +116,10 @@ fn a_key_machine_of_the_previous_release_is_converted_and_grows_under_load() {
         let change = "user change-password web --new-password-file /root/admin.password";
         keys3.run(&format!("hsm --user admin {AS_ADMIN} {change}")).success();
 
-        let main_pid = || web1.run("systemctl show --value -p MainPID hsm-proxy").success();
-        let before = main_pid();
-        upgrade(web1, "hsm-proxy", "hsm hsm-proxy");
-        wait::eventually("the new proxy serves", || main_pid() != before);
+        upgrade_proxy(web1);
         keys2.run("hsm setup --remove-proxy unused").success();
     });
-    assert!(web1.run(SETUP).stderr.contains("delete any `password-file`"));
-    write(web1, PROXY, &read(web1, PROXY).replace("password-file", "# password-file"));
-    web1.run("systemctl restart hsm-proxy && rm /etc/hsm-proxy/remote/password").success();
-    wait::eventually("web1 serves", || serves(web1));
+    delete_password(web1);
 
     // A machine that was off admits a removed web machine at no moment.
     list_keys(web1, 3, 2223, "--peer").success();
