@@ -171,7 +171,6 @@ impl Remote {
 
     pub(super) fn warn_of_unused_password(&self, report: &Report) {
         if self.password.is_none() && files::exists(&Path::new(DIRECTORY).join(PASSWORD)) {
-            // Not a restart: after an upgrade, systemd kills the proxy without a drain.
             report.warn(format_args!(
                 "this machine logs in by its certificate: delete any `password-file` from [hsm] in \
                  {PROXY_CONFIGURATION}, send the proxy SIGUSR2 as in docs/upgrade.md, and then \

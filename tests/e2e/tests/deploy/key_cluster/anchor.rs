@@ -61,6 +61,10 @@ fn the_anchor_is_replaced_under_load_with_interruptions_and_a_restore() {
         keys1.run("systemctl restart hsm-engine").success();
         keys1.await_engines();
         keys2.run("systemctl restart hsm-engine").success();
+        keys2.await_engines();
+        // systemd has not started the process that this restart stops.
+        super::upgrade::hand_over(web2);
+        web2.run("systemctl restart hsm-proxy").success();
     });
 
     network.power_off(keys1, 1);

@@ -39,7 +39,7 @@ pub(super) fn upgrade_proxy(web: &Machine) {
     hand_over(web);
 }
 
-fn hand_over(web: &Machine) {
+pub(super) fn hand_over(web: &Machine) {
     let main_pid = || web.run("systemctl show --value -p MainPID hsm-proxy").success();
     let before = main_pid();
     web.run("systemctl kill -s USR2 --kill-who=main hsm-proxy").success();
@@ -101,7 +101,8 @@ fn a_key_machine_of_the_previous_release_is_converted_and_grows_under_load() {
 
     assert_no_loss(&[web1], || {
         upgrade_engines(keys1);
-        // This also begins the anchor's replacement, so the cluster grows with two anchors.
+        assert!(keys1.run(&format!("{SETUP} --engines-only")).stderr.contains("need no rollback"));
+        // This run begins the anchor's replacement, so the cluster grows with two anchors.
         let converted = data(keys1.run(&format!("{SETUP} --output json --engines-only")));
         assert!(converted["warnings"].to_string().contains("trust anchor, for unused, web1."));
         assert_eq!(converted["proxies"], serde_json::json!(["unused", "web1"]));
