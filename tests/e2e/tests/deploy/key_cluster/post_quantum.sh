@@ -10,7 +10,7 @@ register_approver() {
 
 verify_new_backup() {
     admin backup create
-    admin backup verify "$(ls /var/lib/hsm-engine/backups/hsm-*.age | tail -1)" \
+    admin backup verify "$(printf '%s\n' /var/lib/hsm-engine/backups/hsm-*.age | tail -1)" \
         --identity identity.txt
 }
 
