@@ -44,7 +44,7 @@ fn try_advance(machine: &KeyMachine<'_>, clients: &Clients<'_>) -> Result<(), Cl
         if is_old { clients::admitted_names(&list) } else { clients::with_previous_anchor(&list) };
     if is_old || waiting.is_empty() {
         clients.check_all_are_current()?;
-        anchor.report.note("replacing the P-256 trust anchor by ML-DSA-87 needs the admin");
+        anchor.report.note("replacing the P-256 trust anchor, which rules out a rollback");
         let admin = answers.admin();
         cluster.as_password_user(&admin, admin.password()?, |session| {
             let new = if is_old { anchor.create(LABEL)? } else { current };
@@ -94,7 +94,7 @@ fn save_for_approval(
         format!(
             "run hsm --user ADMIN cluster set-certificate{option} --signed-certificate \
              {NEXT_CERTIFICATE} --trust-anchor {NEXT_ANCHOR} as in docs/quorum.md, and then this \
-             command again"
+             command again. After a restore, first delete both files, and repeat this command"
         ),
     ))
 }

@@ -94,10 +94,14 @@ pub(super) fn remove_offline(
     cause: &CliError,
     report: &Report,
 ) -> Result<Output, CliError> {
-    rename_files(directory, name, report)?;
+    // The store may admit a machine that has no file.
+    let state = match rename_files(directory, name, report) {
+        Ok(_) => "its file is renamed".to_owned(),
+        Err(error) => format!("in {}: {error}", directory.display()),
+    };
     Err(CliError::setup(
         CliError::TEMPORARY,
-        format!("{name} is NOT locked out yet, although its file is renamed: {cause}"),
+        format!("{name} is NOT locked out yet ({state}): {cause}"),
         "restart the engines, so that they read the directory. Then unseal them if necessary, and \
          run this command again",
     ))

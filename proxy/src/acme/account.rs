@@ -134,7 +134,8 @@ impl Registrar<'_> {
                     "acme: the account {} is used, but the key {} has a second one, {}. An \
                      intruder or a proxy of 0.7.0 has registered one of them. Run hsm key disable \
                      for the key of the one that is not yours, as your CAA records show, and then \
-                     hsm-proxy acme account --accept",
+                     hsm-proxy acme account --accept. If another CA needs that key, set an unused \
+                     account-key instead, and update the CAA records",
                     used.url,
                     other.key().label,
                     other.url

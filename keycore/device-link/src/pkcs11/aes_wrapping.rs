@@ -63,7 +63,7 @@ pub(super) fn wrap(
     secret: &[u8],
 ) -> Result<Wrapped, Fault> {
     if objects::flag(session, key, AttributeType::Extractable)? == Some(true) {
-        return Err(Fault::refused("the AES key is extractable: choose another, or omit --key"));
+        return Err(Fault::refused("the AES key is extractable: choose another key"));
     }
     let mut iv = [0; IV_LEN];
     aws_lc_rs::rand::fill(&mut iv).map_err(|_| Fault::refused("no random numbers"))?;
