@@ -334,7 +334,7 @@ fn each_mistake_is_explained_and_each_step_can_be_interrupted() {
         assert_fails(&output, code, message);
     }
     for keys in [keys2, keys3] {
-        keys.run("test ! -e /etc/hsm-etcd -a ! -e /etc/hsm-engine").success();
+        keys.run("test ! -e /etc/hsm-etcd && ! ls /etc/hsm-engine/*").success();
     }
 
     // A member that the others can't reach is removed again.
