@@ -232,9 +232,18 @@ fn a_second_account_is_reported_until_its_key_is_disabled() {
     fixture.create_restricted("account-restricted", keycore_wire::KeyAlgorithm::P256);
     let mut intruder = Intruder::new(&fixture, "account-restricted");
     let own = fixture.acme("restrict", "key: account-restricted-p384");
-    let register =
-        AcmePayload::NewAccount { terms_agreed: true, contacts: Vec::new(), binding: None };
     let url = text(&intruder.directory["newAccount"]);
+    // The proxy can read the key of the external account binding.
+    let mac_key = fs::read_to_string(fixture.path("eab-key")).unwrap();
+    let mac_key = BASE64URL_NOPAD.decode(mac_key.trim().as_bytes()).unwrap();
+    let mac_key = aws_lc_rs::hmac::Key::new(aws_lc_rs::hmac::HMAC_SHA256, &mac_key);
+    let header = json!({ "alg": "HS256", "kid": "kid-1", "url": url }).to_string();
+    let [header, payload] =
+        [header, intruder.jwk.to_string()].map(|it| BASE64URL_NOPAD.encode(it.as_bytes()));
+    let mac = aws_lc_rs::hmac::sign(&mac_key, format!("{header}.{payload}").as_bytes());
+    let binding = [header, payload, BASE64URL_NOPAD.encode(mac.as_ref())];
+    let binding = Some(binding.map(|it| it.parse().unwrap()));
+    let register = AcmePayload::NewAccount { terms_agreed: true, contacts: Vec::new(), binding };
     let second = intruder.send(&url, &register).unwrap().header("location").to_owned();
     assert_ne!(second, own);
     let warning = format!("the key account-restricted has a second one, {second}");
