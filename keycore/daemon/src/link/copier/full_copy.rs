@@ -71,8 +71,8 @@ impl Copier {
         purpose: Purpose,
         progress: impl Fn(usize),
     ) -> Result<usize, CopyError> {
-        // A copy that lags this far can't be told from one that has diverged, and has keys that no
-        // other machine has.
+        // A copy that lags this far is indistinguishable from a diverged one, which may have keys
+        // that no other machine has.
         let saved = match purpose {
             Purpose::CatchUp(revision) => self.copy.save(revision)?,
             Purpose::Requested => None,
