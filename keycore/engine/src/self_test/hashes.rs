@@ -153,7 +153,7 @@ pub(super) const HASHES: &[KnownAnswer] = &[
     },
     KnownAnswer {
         name: "audit log's chain",
-        source: "docs/audit-format.md: the head before the first record of replica 0",
+        source: "docs/internals/audit-encoding.md: the initial head of replica 0",
         expected: const {
             &hex::<32>("3e21990dde128fe737afd8d878cbe83f150af7e42a02b017415615ff7cea3efc")
         },

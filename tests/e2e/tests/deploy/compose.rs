@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::docker::{Docker, PAGE, get};
 
 const MANUAL: &str = include_str!("../../../../docs/docker.md");
-const UPGRADE: &str = include_str!("../../../../docs/upgrade.md");
+const UPGRADE: &str = include_str!("../../../../CHANGELOG.md");
 const RELEASED: &str = include_str!("../released/compose-0.2.0.yaml");
 
 const DOCKERFILE: &str = include_str!("../../../../docker/Dockerfile");
