@@ -7,6 +7,7 @@ use keycore_wire::{
     RemoveClient, Role, TRUST_ANCHOR_USER, UserId,
 };
 
+use crate::cluster::machines;
 use crate::denial::Denial;
 use crate::options::Now;
 use crate::policy::Permission;
@@ -173,14 +174,7 @@ impl Engine {
 }
 
 fn confirm(txn: &mut Transaction<'_>, machine: u16) -> Result<(), Denial> {
-    let found = txn.load::<AdmissionRequired>(SINGLETON_ID)?;
-    let version = found.as_ref().map(|found| found.version);
-    let mut required = found.map(|found| found.content).unwrap_or_default();
-    if required.enforced_by.contains(&machine) {
-        return Ok(());
-    }
-    required.enforced_by.push(machine);
-    txn.put(SINGLETON_ID, version, &required, Vec::new(), None)
+    machines::confirm(txn, machine, |required: &mut AdmissionRequired| &mut required.enforced_by)
 }
 
 fn find_named(

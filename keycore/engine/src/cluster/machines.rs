@@ -9,6 +9,8 @@ use crate::policy::Permission;
 use crate::state::Engine;
 use crate::state::checkpoints::delete_anchor;
 use crate::store::clock::is_in_contact;
+use crate::store::records::{Content, SINGLETON_ID};
+use crate::store::transaction::Transaction;
 use crate::store::{machine_uids, user_index, user_lists};
 
 /// Lists the machines, as this engine knows them.
@@ -21,6 +23,24 @@ pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> Machi
         contact: engine.contact(now),
         machines: all(engine),
     }
+}
+
+/// Adds `machine` to the list that `confirmed` selects in the only record of its kind. Writes
+/// nothing if the list has it.
+pub(super) fn confirm<T: Content + Default>(
+    txn: &mut Transaction<'_>,
+    machine: u16,
+    confirmed: fn(&mut T) -> &mut Vec<u16>,
+) -> Result<(), Denial> {
+    let found = txn.load::<T>(SINGLETON_ID)?;
+    let version = found.as_ref().map(|found| found.version);
+    let mut record = found.map(|found| found.content).unwrap_or_default();
+    let machines = confirmed(&mut record);
+    if machines.contains(&machine) {
+        return Ok(());
+    }
+    machines.push(machine);
+    txn.put(SINGLETON_ID, version, &record, Vec::new(), None)
 }
 
 pub(super) fn all(engine: &Engine) -> Vec<MachineStatus> {

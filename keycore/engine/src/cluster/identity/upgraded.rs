@@ -25,16 +25,8 @@ impl Engine {
         if !has_p256_key(self) || self.contact(now) != Contact::InTouch {
             return Ok(());
         }
-        self.transact(|txn| {
-            let found = txn.load::<UpgradedMachines>(SINGLETON_ID)?;
-            let version = found.as_ref().map(|found| found.version);
-            let mut upgraded = found.map(|found| found.content).unwrap_or_default();
-            if upgraded.0.contains(&self.options.machine()) {
-                return Ok(());
-            }
-            upgraded.0.push(self.options.machine());
-            txn.put(SINGLETON_ID, version, &upgraded, Vec::new(), None)
-        })
+        let machine = self.options.machine();
+        self.transact(|txn| machines::confirm(txn, machine, |it: &mut UpgradedMachines| &mut it.0))
     }
 }
 
