@@ -8,6 +8,7 @@
 //! * [`remove_stale_socket`]: clean-up before binding a Unix socket
 //! * [`restrict_clients`]: a further condition for TLS client certificates
 //! * [`expiry`]: warnings before certificates expire
+//! * [`key_algorithm`]: the types of public keys, and those that are no longer recommended
 //! * [`BindMounts`]: a warning if a container's mounted file is gone from the host
 //! * [`metrics`]: the Prometheus text format
 //! * [`manual`]: man pages, shell completions and `--version`
@@ -22,6 +23,7 @@ mod bind_mounts;
 mod client_verifier;
 pub mod config_value;
 pub mod expiry;
+pub mod key_algorithm;
 pub mod lockdown;
 pub mod log;
 pub mod manual;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use hsm_certs::StoredSite;
 use keycore_files::{Kind, MAX_CERTIFICATE_FILE, pem_of_kind};
+use keycore_service::key_algorithm::old_key;
 use keycore_wire::KeyAlgorithm;
 use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::ParsedExtension;
@@ -13,7 +14,6 @@ use super::outcome::Section;
 use crate::certs::health::is_issued_by;
 use crate::config::{AcmeSettings, Config};
 use crate::file_io;
-use crate::signing::engine_keys::algorithm::from_spki;
 
 /// Maximum number of keys in a note. The cluster may have a million sites.
 const MAX_NAMED: usize = 100;
@@ -40,7 +40,7 @@ pub(super) fn notes(config: &Config, sections: &[Section], stored: &[StoredSite]
         if site.renewal.is_none() {
             issuers.extend(private_issuers(&site.chain, &[]));
         }
-        if let Some(key) = site.chain.first().and_then(|leaf| old_key(&parse(leaf)?)) {
+        if let Some(key) = site.chain.first().and_then(|leaf| old_key(leaf)) {
             let sites = if site.renewal.is_some() { &mut ordered } else { &mut others };
             sites.push(format!("{} ({key})", site.name));
         }
@@ -83,7 +83,7 @@ pub(super) fn private_issuers(
     let mut roots: Vec<_> = roots.iter().filter_map(|der| parse(der)).collect();
     roots.retain(|root| chain.iter().any(|certificate| is_issued_by(certificate, root)));
     let describe = |ca: &X509Certificate<'_>| {
-        let key = old_key(ca)?;
+        let key = old_key(ca.as_raw())?;
         Some(format!("the CA {:?} ({key})", ca.subject().to_string()))
     };
     issuers.iter().chain(&roots).filter_map(describe).collect()
@@ -109,7 +109,7 @@ fn engine_connection_keys(config: &Config) -> Vec<String> {
         let pem =
             file_io::call(path, |path| keycore_files::read_secret(path, MAX_CERTIFICATE_FILE));
         let certificates = pem.ok().and_then(|pem| pem_of_kind(&pem, Kind::Certificate).ok());
-        let key = certificates.iter().flatten().find_map(|der| old_key(&parse(der)?));
+        let key = certificates.iter().flatten().find_map(|der| old_key(der));
         names.extend(key.map(|key| format!("`{setting}` in [hsm] ({key})")));
     }
     names
@@ -117,11 +117,6 @@ fn engine_connection_keys(config: &Config) -> Vec<String> {
 
 fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
     x509_parser::parse_x509_certificate(der).ok().map(|(_, certificate)| certificate)
-}
-
-fn old_key(certificate: &X509Certificate<'_>) -> Option<KeyAlgorithm> {
-    let key = from_spki(&certificate.public_key().raw.into()).ok()?;
-    key.is_old_for_certificates().then_some(key)
 }
 
 fn acme_remedy(settings: &AcmeSettings) -> &'static str {
