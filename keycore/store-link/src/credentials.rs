@@ -15,7 +15,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use zeroize::Zeroizing;
 
-use crate::tls::{self, Expiring, TlsError, TlsFiles, earliest_expiry};
+use crate::tls::{self, Expiring, TlsError, TlsFiles, describe_old_key, earliest_expiry};
 use reloaded::Reloaded;
 
 mod reloaded;
@@ -23,8 +23,13 @@ mod reloaded;
 /// The TLS settings for connections to the shared store.
 pub(crate) struct Tls {
     source: Source,
-    /// When the certificate of each server expires.
-    servers: Mutex<BTreeMap<String, Expiry>>,
+    /// The certificate that each server has presented last.
+    servers: Mutex<BTreeMap<String, ServerCertificate>>,
+}
+
+struct ServerCertificate {
+    expiry: Option<Expiry>,
+    old_key: Option<String>,
 }
 
 enum Source {
@@ -80,9 +85,10 @@ impl Tls {
             io::Error::other(cause.map_or_else(|| error.to_string(), tls::explain))
         })?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        if let Some(expiry) = earliest_expiry(&format!("the certificate of {host}"), chain) {
-            lock(&self.servers).insert(host.to_owned(), expiry);
-        }
+        let role = format!("the certificate of {host}");
+        let expiry = earliest_expiry(&role, chain);
+        let old_key = describe_old_key(&role, chain);
+        lock(&self.servers).insert(host.to_owned(), ServerCertificate { expiry, old_key });
         Ok(stream)
     }
 
@@ -95,8 +101,28 @@ impl Tls {
             }
             warnings.extend(ca.warnings().await);
         }
-        warnings.extend(lock(&self.servers).values().filter_map(expiry_warning));
+        let servers = lock(&self.servers);
+        warnings.extend(servers.values().filter_map(|it| expiry_warning(it.expiry.as_ref()?)));
         warnings
+    }
+
+    /// Returns a note if a file, or a server that has answered, has a key that is no longer
+    /// recommended.
+    pub(crate) fn old_key_note(&self) -> Option<String> {
+        let mut names = Vec::new();
+        if let Source::Files { ca, client } = &self.source {
+            names.extend(ca.0.last().old_key);
+            names.extend(client.as_ref().and_then(|client| client.0.last().old_key));
+        }
+        names.extend(lock(&self.servers).values().filter_map(|server| server.old_key.clone()));
+        if names.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "keys that are no longer recommended: {}. See \"Migrate an installation\" in \
+             docs/post-quantum.md",
+            names.join(", ")
+        ))
     }
 }
 

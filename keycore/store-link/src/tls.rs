@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use keycore_files::{Kind, PemBlock, PemError, Readers, SecretFileError, pem_blocks, pem_of_kind};
 use keycore_service::expiry::Expiry;
+use keycore_service::key_algorithm::old_key;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -98,8 +99,9 @@ impl ClientFiles {
     pub(crate) fn load(&self) -> Result<Expiring<CertifiedKey>, TlsError> {
         let chain = certificates(&self.certificate)?;
         let expiry = earliest_expiry(&role(&self.certificate), &chain);
+        let old_key = describe_old_key(&role(&self.certificate), &chain);
         let key = CertifiedKey::from_der(chain, private_key(&self.key)?, &default_provider());
-        Ok(Expiring { value: Arc::new(key.map_err(unusable(&self.certificate))?), expiry })
+        Ok(Expiring { value: Arc::new(key.map_err(unusable(&self.certificate))?), expiry, old_key })
     }
 }
 
@@ -108,6 +110,8 @@ impl ClientFiles {
 pub(crate) struct Expiring<T> {
     pub(crate) value: Arc<T>,
     pub(crate) expiry: Option<Expiry>,
+    /// The result of [`describe_old_key`].
+    pub(crate) old_key: Option<String>,
 }
 
 /// Reads the file `ca`.
@@ -116,11 +120,12 @@ pub(crate) fn trust_anchors(path: &Path) -> Result<Expiring<RootCertStore>, TlsE
     // During a CA rotation, the file has both the old and the new certificate.
     let expiries = anchors.iter().filter_map(|der| Expiry::from_certificate(&role(path), der));
     let expiry = expiries.max_by_key(Expiry::expires_at);
+    let old_key = describe_old_key(&role(path), &anchors);
     let mut roots = RootCertStore::empty();
     for anchor in anchors {
         roots.add(anchor).map_err(unusable(path))?;
     }
-    Ok(Expiring { value: Arc::new(roots), expiry })
+    Ok(Expiring { value: Arc::new(roots), expiry, old_key })
 }
 
 pub(crate) fn client_config(
@@ -140,6 +145,12 @@ pub(crate) fn client_config(
 pub(crate) fn earliest_expiry(role: &str, chain: &[CertificateDer<'_>]) -> Option<Expiry> {
     let expiries = chain.iter().filter_map(|der| Expiry::from_certificate(role, der));
     expiries.min_by_key(Expiry::expires_at)
+}
+
+/// Returns `role` with the type of the first key that is no longer recommended, if there is one.
+pub(crate) fn describe_old_key(role: &str, certificates: &[CertificateDer<'_>]) -> Option<String> {
+    let key = certificates.iter().find_map(|der| old_key(der))?;
+    Some(format!("{role} ({key})"))
 }
 
 fn role(path: &Path) -> String {

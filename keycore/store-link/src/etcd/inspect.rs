@@ -35,6 +35,7 @@ impl Inspect for Etcd {
         inspection.problems.extend(self.check_limits().await.err().map(|error| error.to_string()));
         inspection.problems.extend(self.try_write().await.err().map(|Unreachable(reason)| reason));
         self.inspect_size(&mut inspection).await;
+        inspection.notes.extend(self.control.tls().and_then(|tls| tls.old_key_note()));
         inspection
     }
 

@@ -74,6 +74,9 @@ impl Inspect for Postgres {
         }
         inspection.notes.push(format!("{}: it is the primary", primary.host));
         inspection.notes.append(&mut non_primaries);
+        if let Some(tls) = &self.primary.login.tls {
+            inspection.notes.extend(tls.old_key_note());
+        }
         let has_network = self.primary.hosts.iter().any(|host| matches!(host, Host::Tcp { .. }));
         if has_network && self.primary.login.tls.is_none() {
             let risk = "without TLS, anyone on the network can delete the cluster: set ca";

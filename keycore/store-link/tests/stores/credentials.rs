@@ -81,6 +81,37 @@ impl Files {
 }
 
 #[test]
+#[ignore = "needs etcd"]
+fn check_names_each_old_key_until_the_ca_is_replaced() {
+    let files = Files::new();
+    let addresses = address::free();
+    let table = files.table(addresses[0]);
+    let etcd = files.etcd(addresses);
+    let report = check(&table, 0, "note: keys that are no longer recommended");
+    for name in ["ca.pem (p256)", "link.pem (p256)", "127.0.0.1 (p256). See"] {
+        assert!(report.contains(name), "{report}");
+    }
+    drop(etcd);
+
+    let old_ca = fs::read_to_string(files.path("ca.pem")).unwrap();
+    let p384 = "-pkeyopt ec_paramgen_curve:P-384 -days 99";
+    files.issue("ca", &format!("-subj /CN=ca-2 {p384}"));
+    files.issue("server", &format!("-subj /CN=etcd {p384} {LEAF} {ADDRESS}"));
+    files.issue("link", &format!("-subj /CN=link {p384} {LEAF}"));
+    let _etcd = files.etcd(addresses);
+    let report = check(&table, 0, "no cluster");
+    assert!(!report.contains("no longer recommended"), "{report}");
+
+    files.openssl(&format!(
+        "req -x509 -newkey rsa:2048 -nodes -subj /CN=link {LEAF} -keyout link.key -out link.pem"
+    ));
+    let new_ca = fs::read_to_string(files.path("ca.pem")).unwrap();
+    fs::write(files.path("ca.pem"), new_ca + &old_ca).unwrap();
+    let report = check(&table, 0, "link.pem (rsa-2048). See");
+    assert!(report.contains("ca.pem (p256)"), "{report}");
+}
+
+#[test]
 #[ignore = "needs etcd, faketime"]
 fn an_expiring_certificate_is_reported_and_renewed_without_a_restart() {
     let files = Files::new();
