@@ -10,7 +10,7 @@ use cryptoki::object::{Attribute, AttributeType, KeyType, ObjectClass, ObjectHan
 use keycore_link::device::KeyReference;
 use zeroize::Zeroizing;
 
-use super::error::{describe, device_fault, is_session_lost};
+use super::error::{describe, device_fault, is_about_request, is_session_lost};
 use super::{TokenSession, objects};
 use crate::failure::Fault;
 use crate::protocol::{WrapMethod, Wrapped};
@@ -65,6 +65,9 @@ pub(super) fn wrap(
     if objects::flag(session, key, AttributeType::Extractable)? == Some(true) {
         return Err(Fault::refused("the AES key is extractable: choose another key"));
     }
+    if objects::value_len(session, key)?.is_some_and(|len| len < usize::from(KEY_LEN)) {
+        return Err(Fault::refused("the AES key has fewer than 256 bits: choose another key"));
+    }
     let mut iv = [0; IV_LEN];
     aws_lc_rs::rand::fill(&mut iv).map_err(|_| Fault::refused("no random numbers"))?;
     let blocks = session
@@ -95,9 +98,16 @@ fn prove(session: &TokenSession, key: ObjectHandle) -> Result<(), Fault> {
     wrap(session, key, &[0; KEY_LEN as usize]).map(drop)
 }
 
+/// A refusal makes the link choose RSA, so a general error is none: the next attempt may succeed.
 fn refusal(problem: &str, error: Error) -> Fault {
     if is_session_lost(&error) {
         return device_fault(error);
+    }
+    if !is_about_request(&error) {
+        return Fault::Device(format!(
+            "{problem} ({}); if the device lacks AES, name an RSA key with wrap-unseal --key",
+            describe(&error)
+        ));
     }
     Fault::refused(format!("{problem} ({})", describe(&error)))
 }

@@ -240,6 +240,14 @@ pub(super) fn flag(
     })
 }
 
+/// Returns the length of a secret key in bytes, if the token reveals it.
+pub(super) fn value_len(session: &TokenSession, key: ObjectHandle) -> Result<Option<usize>, Fault> {
+    Ok(match attribute(session, key, AttributeType::ValueLen)? {
+        Some(Attribute::ValueLen(len)) => Some(len.into()),
+        _ => None,
+    })
+}
+
 fn bytes(
     session: &TokenSession,
     object: ObjectHandle,

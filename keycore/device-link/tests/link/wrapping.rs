@@ -97,12 +97,18 @@ fn an_aes_key_is_added_beside_an_old_key_whose_files_still_open() {
 
 #[test]
 #[ignore = "needs softhsm, opensc"]
-fn an_extractable_aes_key_is_refused() {
+fn an_extractable_or_short_aes_key_is_refused() {
     let device = TestDevice::test_token();
-    tool(&device, "--keygen --key-type AES:32 --extractable --label weak --id 77");
-    let arguments = ["--cluster", &"ab".repeat(16), "--key", "pkcs11:object=weak"];
-    let output = run_link(&device, "wrap-unseal", &arguments);
-    assert!(output.stderr.contains("the AES key is extractable"), "{output:?}");
+    for (label, options, problem) in [
+        ("open", "AES:32 --extractable --id 77", "the AES key is extractable"),
+        ("short", "AES:16 --id 78", "fewer than 256 bits"),
+    ] {
+        tool(&device, &format!("--keygen --label {label} --key-type {options}"));
+        let key = format!("pkcs11:object={label}");
+        let arguments = ["--cluster", &"ab".repeat(16), "--key", &key];
+        let output = run_link(&device, "wrap-unseal", &arguments);
+        assert!(output.stderr.contains(problem) && output.stdout.is_empty(), "{output:?}");
+    }
 }
 
 #[test]
@@ -110,12 +116,15 @@ fn an_extractable_aes_key_is_refused() {
 fn a_failing_device_gets_no_weaker_key() {
     let device = TestDevice::test_token();
     let failure = ck::CKR_DEVICE_ERROR;
-    for rules in [
-        format!("C_GenerateKey fail {failure} once"),
-        format!("{}\nC_GenerateKeyPair fail {failure} once", without_aes()),
+    let general = ck::CKR_GENERAL_ERROR;
+    for (rules, name) in [
+        (format!("C_GenerateKey fail {failure} once"), "CKR_DEVICE_ERROR"),
+        (format!("{}\nC_GenerateKeyPair fail {failure} once", without_aes()), "CKR_DEVICE_ERROR"),
+        (format!("C_GenerateKey fail {general} once"), "CKR_GENERAL_ERROR"),
+        (format!("C_DecryptInit fail {general} key=aes"), "CKR_GENERAL_ERROR"),
     ] {
         device.faults(&rules);
-        assert!(wrap(&device).stderr.contains("CKR_DEVICE_ERROR"), "{rules}");
+        assert!(wrap(&device).stderr.contains(name), "{rules}");
         assert_eq!(tool(&device, "--list-objects"), "");
     }
 }
