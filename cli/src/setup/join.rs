@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Error, FailureKind, Identity, TlsFiles};
-use keycore_wire::{ClusterInfo, ConfirmClient, ListKeys, Logout, RefusalCode, Secret, UserName};
+use keycore_wire::{
+    ClientInfo, ClusterInfo, ConfirmClient, ListKeys, Logout, RefusalCode, Secret, UserName,
+};
 use serde::Deserialize;
 
 use super::anchor::TLS_NAME;
@@ -112,13 +114,10 @@ impl Remote {
             return Ok(());
         }
         let mut client = Client::connect(&self.endpoints, timeout)?;
-        let installed = clients::fingerprint(&read_chain(&Self::certificate_path())?);
-        let mut records = clients::list(&mut client)?.clients;
-        let Some(index) = records.iter().position(|it| it.certificate == installed) else {
-            return Ok(());
-        };
-        let own = records.swap_remove(index);
-        if !records.iter().any(|it| it.name == own.name && !it.is_removed && !it.is_replaced) {
+        let records = clients::list(&mut client)?.clients;
+        let Some(own) = Self::installed_record(&records)? else { return Ok(()) };
+        let mut others = records.iter().filter(|it| it.certificate != own.certificate);
+        if !others.any(|it| it.name == own.name && !it.is_removed && !it.is_replaced) {
             return Ok(());
         }
         client.login(&self.identity())?;
@@ -132,15 +131,19 @@ impl Remote {
         Ok(())
     }
 
+    /// Returns the record of the installed certificate, if there are both.
+    fn installed_record(records: &[ClientInfo]) -> Result<Option<&ClientInfo>, CliError> {
+        if !Self::is_installed() {
+            return Ok(None);
+        }
+        let installed = clients::fingerprint(&read_chain(&Self::certificate_path())?);
+        Ok(records.iter().find(|record| record.certificate == installed))
+    }
+
     /// Fails unless these engines are the ones that this machine has joined with another anchor.
     fn check_may_change_anchor(&self, proxy: &Path, timeout: Duration) -> Result<(), CliError> {
-        let mut is_known = false;
-        if Self::is_installed() {
-            let installed = clients::fingerprint(&read_chain(&Self::certificate_path())?);
-            let list = clients::list(&mut Client::connect(&self.endpoints, timeout)?)?;
-            is_known = list.clients.iter().any(|client| client.certificate == installed);
-        }
-        if !is_known {
+        let list = clients::list(&mut Client::connect(&self.endpoints, timeout)?)?;
+        if Self::installed_record(&list.clients)?.is_none() {
             return Err(CliError::setup(
                 CliError::REFUSED,
                 "this machine has joined other engines, which have its sites' keys",
