@@ -342,7 +342,6 @@ impl Setup {
             return Err(refusal);
         }
         let offers_tpm = self.check_unseal(&settings)?;
-        let is_first_run = !files::exists(SAVED_KEY_ANSWERS.as_ref());
         let answers = KeyAnswers::obtain(self.answers.as_deref(), offers_tpm, report)?;
         let unseal = self.unseal(answers.unseal, &settings, report)?;
 
@@ -376,20 +375,11 @@ impl Setup {
         machine.ensure(None)?;
         let settings = Settings::read()?;
         let clients = Clients::open(&settings, anchor)?;
-        let is_upgrade = clients.list()?.enforced_by.is_none();
         clients.ensure_recorded()?;
         clients.warn_of_unconfirmed()?;
-        // An upgrade requires these runs, also on machines that were added by hand, and must
-        // leave the way back open.
-        if is_upgrade {
-            report.warn(
-                "the P-256 trust anchor is no longer recommended. Once all machines are upgraded, \
-                 and you need no rollback, run this command again to replace it",
-            );
-        } else if !is_first_run {
-            anchor_replacement::advance(&machine, &clients);
-        }
         let listening = key_machine::await_ports(&service, &answers, cluster)?;
+        // Last, because it records that a run has completed.
+        anchor_replacement::advance(&machine, &clients);
         let next = "For each web machine, run hsm setup --add-proxy NAME --out NAME.join";
         clients.finish(&format!("{listening}. {next}"))
     }

@@ -1,7 +1,7 @@
 //! Replaces a key machine's P-256 trust anchor while its web machines keep serving.
 //!
 //! One run of `hsm setup --engines-only` adds the new anchor beside the old one. Each web machine
-//! then joins with a new file, and a later run drops the old anchor. The store has all progress.
+//! then joins with a new file, and a later run drops the old anchor. The store has that progress.
 
 use hsm_certs::{Certificate, to_pem};
 use keycore_wire::{AddClusterCertificate, KeyAlgorithm, RefusalCode, SetClusterCertificate};
@@ -14,6 +14,10 @@ use crate::error::CliError;
 
 /// The label of the new anchor's key.
 const LABEL: &str = "trust-anchor-2";
+
+/// Exists once a complete run on this machine has announced the replacement. An upgrade requires
+/// one run on each key machine, which must leave the rollback open however often it is interrupted.
+const ANNOUNCED: &str = "/etc/hsm-engine/anchor-replacement";
 
 /// The files for a change that needs approvals.
 const NEXT_ANCHOR: &str = "/etc/hsm-engine/next-trust-anchor.pem";
@@ -39,6 +43,14 @@ fn try_advance(machine: &KeyMachine<'_>, clients: &Clients<'_>) -> Result<(), Cl
     let is_old = algorithm == KeyAlgorithm::P256;
     if !is_old && list.previous_anchor.is_empty() {
         return Ok(());
+    }
+    if is_old && !files::exists(ANNOUNCED.as_ref()) {
+        anchor.report.warn(
+            "the P-256 trust anchor is no longer recommended. Once all machines are upgraded, and \
+             you need no rollback, run this command again to replace it",
+        );
+        let text = "While this file exists, hsm setup --engines-only replaces a P-256 anchor.\n";
+        return files::replace(ANNOUNCED.as_ref(), text.as_bytes(), files::PUBLIC);
     }
     let waiting =
         if is_old { clients::admitted_names(&list) } else { clients::with_previous_anchor(&list) };

@@ -51,6 +51,13 @@ fn the_anchor_is_replaced_under_load_with_interruptions_and_a_restore() {
     keys2.run(&join_command(2)).success();
     await_discovery(web1, 2);
 
+    // Both machines are in the state that an interrupted upgrade leaves: nothing else is missing.
+    for (keys, setup) in [(keys1, SETUP), (keys2, "hsm setup")] {
+        let output = keys.run(&format!("{setup} --engines-only"));
+        assert!(output.stderr.contains("need no rollback"), "{output:?}");
+        assert!(!output.stderr.contains("replacing"), "{output:?}");
+    }
+
     // Without the admin's password, setup only says what is left.
     let output = keys2.run("hsm setup --engines-only");
     assert!(output.code == Some(0) && output.stderr.contains("NOT replaced yet"), "{output:?}");
