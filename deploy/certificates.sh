@@ -18,8 +18,10 @@ certificate() {
         { echo "$said" >&2 && exit 1; }
 }
 
+# The name is unique, because a CA can't replace another one of the same name.
 authority() {
-    certificate ca "$1" -days 7300 -addext keyUsage=critical,keyCertSign,cRLSign
+    certificate ca "$1 $(openssl rand -hex 4)" -days 7300 \
+        -addext keyUsage=critical,keyCertSign,cRLSign
 }
 
 issue() {

@@ -127,6 +127,24 @@ END
     systemctl --quiet enable hsm-engine
 }
 
+# etcd reads its CAs only at startup. It stops before its files change, so that an interrupted run
+# can't leave it running with the old ones.
+stop_outdated_member() {
+    for file in ca.crt member.crt; do
+        if [ -e /etc/hsm-etcd/$file ] && ! cmp -s "$scratch/etcd/$file" /etc/hsm-etcd/$file; then
+            systemctl stop hsm-etcd
+        fi
+    done
+}
+
+# A machine of release 0.7.0 keeps its own unit and file names for etcd, until it is replaced.
+start_old_member() {
+    install -Cm 600 -o etcd -t /etc/hsm-etcd "$scratch"/etcd/ca.crt "$scratch"/etcd/member.*
+    install -Cm 600 -o hsm-store-link -t /etc/hsm-store-link \
+        "$scratch"/etcd/ca.crt "$scratch"/etcd/link.*
+    systemctl start hsm-etcd hsm-store-link
+}
+
 # Runs this machine's etcd member and link. Without --first-member, the engines join the cluster.
 set_up_member() {
     hsm setup --member "$own" --member-peers "$others" --member-certificates "$scratch/etcd" "$@"
@@ -208,9 +226,9 @@ install_units
 repeat fetch_certificates
 install_secrets
 start_engines
+stop_outdated_member
 if [ -e $units/hsm-etcd.service ]; then
-    # A machine of release 0.7.0 keeps its own unit and files for etcd, until it is replaced.
-    systemctl start hsm-etcd hsm-store-link
+    start_old_member
 elif [ -d $made ]; then
     # Only the machine that made the certificates creates the cluster. Its replacement joins.
     repeat set_up_member --first-member

@@ -632,6 +632,9 @@ Outputs:
   AdminPassword:
     Description: The secret with the first password of the user admin.
     Value: !Ref AdminPassword
+  Certificates:
+    Description: The secret with the internal certificates.
+    Value: !Ref Certificates
   Vpc:
     Description: The VPC, for your web servers.
     Value: !If [NewVpc, !Ref Vpc, !Ref ExistingVpc]

@@ -20,6 +20,7 @@ pub(super) const KEY: &str = "member.key";
 const MAX_KEY_LEN: usize = 16 * 1024;
 
 pub(super) struct Credentials {
+    /// While a CA is replaced, its chain has both.
     pub(super) ca: Certificate,
     pub(super) certificate: Certificate,
     /// In PEM.
@@ -57,7 +58,7 @@ impl Credentials {
         if files::exists(&certificate) {
             std::fs::remove_file(&certificate).map_err(files::unwritable(&certificate))?;
         }
-        files::replace(&directory.join(CA), self.ca.pem().as_bytes(), files::PUBLIC)?;
+        files::replace(&directory.join(CA), self.ca.chain_pem().as_bytes(), files::PUBLIC)?;
         files::replace(&key, self.key.as_bytes(), files::PRIVATE)?;
         owner.chown_from_root(&key, Kind::Secret)?;
         files::replace(&certificate, self.certificate.pem().as_bytes(), files::PUBLIC)?;
@@ -68,7 +69,7 @@ impl Credentials {
 
 impl PartialEq for Credentials {
     fn eq(&self, other: &Self) -> bool {
-        self.ca.der() == other.ca.der()
+        self.ca.chain().eq(other.ca.chain())
             && self.certificate.der() == other.certificate.der()
             && self.key == other.key
     }

@@ -57,7 +57,9 @@ impl Probe {
     /// Returns `None` if the key is damaged, or is not that of the certificate.
     pub(super) fn new(credentials: &Credentials) -> Option<Self> {
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from(credentials.ca.der())).ok()?;
+        for ca in credentials.ca.chain() {
+            roots.add(CertificateDer::from(ca)).ok()?;
+        }
         let key = PrivateKeyDer::from_pem_slice(credentials.key.as_bytes()).ok()?;
         let chain = vec![CertificateDer::from(credentials.certificate.der().to_vec())];
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
