@@ -63,11 +63,23 @@ impl Node {
 
     /// Kills the API server, runs `action`, and waits until a new API server is ready.
     pub fn without_api_server(&self, action: impl FnOnce()) {
-        let kill = "pid=$(cat kube-apiserver.pid); kill -KILL $pid
-                    while grep -qs . /proc/$pid/cmdline; do sleep 0.1; done";
-        self.run(kill).success();
+        self.kill("kube-apiserver");
         action();
         run(self.start_script().arg("api-server")).success();
+    }
+
+    /// Restarts the kubelet. The pods keep running.
+    pub fn restart_kubelet(&self) {
+        self.kill("kubelet");
+        run(self.start_script().arg("kubelet")).success();
+    }
+
+    fn kill(&self, program: &str) {
+        let kill = format!(
+            "pid=$(cat {program}.pid); kill -KILL $pid
+             while grep -qs . /proc/$pid/cmdline; do sleep 0.1; done"
+        );
+        self.run(&kill).success();
     }
 
     /// The node's address.

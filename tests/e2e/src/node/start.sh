@@ -1,7 +1,7 @@
 #!/bin/sh
 # Starts a one-node Kubernetes cluster in the namespaces of runtime/sandbox.sh, and exits when it is
 # ready. It writes `kubeconfig`, the logs and the history of all pods to the current directory.
-# With the argument `api-server`, it only starts that again.
+# With the argument `api-server` or `kubelet`, it only starts that again.
 #
 #   ADDRESS    the node's address
 #   DNS_CACHE  the seconds for which DNS caches an answer
@@ -177,6 +177,11 @@ END
 if [ "${1-}" = api-server ]; then
     start_api_server
     await_api_server
+    exit
+fi
+if [ "${1-}" = kubelet ]; then
+    umask 022
+    start_kubelet
     exit
 fi
 

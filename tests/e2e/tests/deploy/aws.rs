@@ -10,8 +10,9 @@ use hsm_hosts::Network;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::internal_certificates::{PREPARATION, Steps, old_keys, publish_function};
 use crate::json::{items, text};
-use crate::workstation::{Workstation, commands};
+use crate::workstation::{Workstation, commands, page_commands};
 use instance::Instance;
 
 const MOCK: &str = "python3 \"$TESTS/aws/mock.py\"";
@@ -162,11 +163,66 @@ fn a_stack_of_the_previous_release_is_updated_and_its_machines_replaced() {
     let [first, _, third] = &mut machines;
     stack.assert_votes(first, third);
 
-    // This one joins a new member and an old one.
+    // Machine 1 now has setup's etcd member, and the others have that of 0.7.0.
+    replace_old_keys(&stack, &machines);
+
+    // This one joins a new member and an old one, with the new certificates.
     machines[2].power_off();
     machines[2] = stack.launch(3);
     machines[2].await_signal();
     stack.await_site(&machines[2]);
     let [first, _, third] = &mut machines;
     stack.assert_votes(third, first);
+}
+
+/// Returns the old keys that a machine's checks name.
+fn report(machine: &Instance) -> String {
+    let checks = "hsm-engine check; hsm-proxy check
+                  hsm-store-link check --config /etc/hsm-store-link/link.toml";
+    old_keys(&machine.run(checks).success())
+}
+
+/// Follows docs/aws.md and docs/post-quantum.md under load.
+fn replace_old_keys(stack: &Stack, machines: &[Instance; 3]) {
+    let before = report(&machines[1]);
+    println!("{before}");
+    for name in ["the trust anchor", "`tls-certificate`", "link.crt (p256)", "example.org (p256)"] {
+        assert!(before.contains(name), "{name}");
+    }
+    let preparation = page_commands("aws.md", PREPARATION);
+    let preparation = preparation.replace("CERTIFICATES_ARN", "Certificates");
+    let variables = preparation.lines().next().unwrap().replace("mkdir both", "");
+    let publish = publish_function(&preparation);
+    let steps = Steps::read("/root");
+    let on_first = |lines: &str| machines[0].run(&format!("cd\n{lines}")).success();
+
+    stack.operator.assert_no_downtime("all P-256 keys replaced", || {
+        on_first(&format!(
+            "{preparation}
+             get='aws secretsmanager get-secret-value --query SecretString --output text'
+             $get --secret-id AdminPassword >admin; $get --secret-id CaPassword >ca"
+        ));
+        on_first(&format!("cd new/tls\n{}", steps.add_anchor));
+        // The first round also renews the site's certificate.
+        on_first(
+            "hsm --user web --password-file /etc/hsm-proxy/password \
+             key set-attribute www --label www-old",
+        );
+        deploy(&stack.operator, "Certificate=private-2");
+        for round in &steps.rounds {
+            println!("{round}");
+            on_first(&format!("{variables}\n{publish}\n{round}"));
+            for machine in machines {
+                machine.run("hsm-update").success();
+            }
+        }
+        on_first(&format!("cd new/tls\n{}\ncd; rm -r new both", steps.drop_anchor));
+        // The visitors' proxy must now use the new certificates to reach other engines.
+        machines[1].run("systemctl stop hsm-engine; sleep 3; systemctl start hsm-engine").success();
+    });
+    for machine in machines {
+        wait::eventually("the engines run", || machine.run("hsm cluster info").code == Some(0));
+        assert_eq!(report(machine), "");
+        machine.run("test ! -e /etc/hsm-proxy/ca.key").success();
+    }
 }

@@ -1,5 +1,7 @@
 //! The Helm chart, installed as docs/kubernetes.md says.
 
+mod previous_release;
+
 use hsm_e2e::{KeyInventory, binary};
 
 use crate::gateway;

@@ -9,6 +9,7 @@ use hsm_e2e::{KeyInventory, run, tool, wait};
 use serde_json::Value;
 
 use crate::docker::{Docker, PAGE, get};
+use crate::internal_certificates::old_keys;
 
 const MANUAL: &str = include_str!("../../../../docs/docker.md");
 const UPGRADE: &str = include_str!("../../../../CHANGELOG.md");
@@ -365,6 +366,59 @@ fn volumes_of_the_released_file_keep_working() {
 }
 
 #[test]
+#[ignore = "manual: set HSM_OLD_BIN_DIR to the programs of 0.7.0, in their checkout; \
+            needs privileged, iproute2, containerd, dockerd, docker-compose"]
+fn a_project_of_the_previous_release_replaces_its_only_old_key() {
+    let old = PathBuf::from(std::env::var_os("HSM_OLD_BIN_DIR").expect("HSM_OLD_BIN_DIR"));
+    let docker = Docker::with_images();
+    let programs = ["hsm", "hsm-engine", "hsm-proxy"].map(|name| old.join(name));
+    for (name, user) in [("hsm-engine", "991:991"), ("hsm-proxy", "990:990")] {
+        let reference = format!("localhost/{name}:old");
+        docker.load(&docker.sandbox.stand_in(&reference, user, name, &programs));
+    }
+    docker.run("cp -r .. ~/current");
+    check_out(&docker, &old.join("../.."));
+    docker.append("docker/.env", NAMED);
+    docker.run("sed -i s/:0.7.0/:old/ compose.yaml");
+    docker.run(&format!("{UP}; docker compose cp proxy:/etc/hsm/site/ca.pem ."));
+    let certificate = docker.await_page("localhost");
+    check_out(&docker, &docker.sandbox.directory().join("current"));
+    docker.run("docker compose up --wait");
+    assert_eq!(docker.await_page("localhost"), certificate);
+    let report = || {
+        old_keys(&docker.run(
+            "docker compose exec engine hsm-engine check --config /etc/hsm/engine.toml
+             docker compose exec proxy hsm-proxy check --config /etc/hsm/site/proxy.toml",
+        ))
+    };
+    let before = report();
+    assert!(before.lines().count() == 1 && before.contains(": localhost (p256)."), "{before}");
+
+    let request = get("localhost");
+    let load = format!("cd clone/docker; until [ -e stop ]; do {request} || :; sleep 0.05; done");
+    docker.sandbox.spawn("load", &format!("{load}; touch stopped"));
+    docker.run(
+        "docker compose exec engine hsm --user web --password-file /run/secrets/web \
+         key set-attribute www --label www-old",
+    );
+    docker.append("docker/.env", "HSM_SERIAL=2\n");
+    follow_section(&docker, "## Change the settings");
+    assert_ne!(docker.await_page("localhost"), certificate);
+    assert_eq!(report(), "");
+    docker.run("touch stop; until [ -e stopped ]; do sleep 0.1; done");
+    let responses = fs::read_to_string(docker.sandbox.directory().join("load.log")).unwrap();
+    println!("{} requests served", responses.matches(PAGE).count());
+    assert!(responses.contains(PAGE));
+    assert_eq!(responses.replace(PAGE, ""), "");
+}
+
+/// Like `git checkout`, this keeps the clone's directories and replaces its files.
+fn check_out(docker: &Docker, root: &Path) {
+    let copy = "cp -r --remove-destination --parents docker deploy/chart/scripts ~/clone";
+    docker.run(&format!("cd '{}'; umask 022; {copy}", root.display()));
+}
+
+#[test]
 #[ignore = "manual: set HSM_OLD_BIN_DIR to target/release in a checkout of 0.3.0; \
             needs privileged, iproute2, containerd, dockerd, docker-compose"]
 fn an_installation_of_the_former_project_upgrades_with_its_keys() {
@@ -375,19 +429,14 @@ fn an_installation_of_the_former_project_upgrades_with_its_keys() {
         let reference = format!("localhost/{name}:0.3.0");
         docker.load(&docker.sandbox.stand_in(&reference, user, name, &programs));
     }
-    // Like `git checkout`, this keeps the directories and replaces the files.
-    let check_out = |root: &Path| {
-        let copy = "cp -r --remove-destination --parents docker deploy/chart/scripts ~/clone";
-        docker.run(&format!("cd '{}'; umask 022; {copy}", root.display()));
-    };
     docker.run("cp -r .. ~/current");
-    check_out(&old.join("../.."));
+    check_out(&docker, &old.join("../.."));
     docker.run(&format!("{UP}; docker compose cp proxy:/etc/hsm/site/ca.pem ."));
     let certificate = docker.await_page("localhost");
     let version = || docker.run("docker compose exec engine hsm-engine --version");
     assert!(version().contains(" 0.3.0"));
 
-    check_out(&docker.sandbox.directory().join("current"));
+    check_out(&docker, &docker.sandbox.directory().join("current"));
     assert_ne!(docker.try_run(UP).code, Some(0));
     assert_eq!(docker.await_page("localhost"), certificate);
     follow_section(&docker, "### The former Compose project name");

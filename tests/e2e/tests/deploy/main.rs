@@ -19,6 +19,7 @@ mod engine_reload;
 mod faults;
 mod gateway;
 mod gateway_adoption;
+mod internal_certificates;
 mod json;
 mod key_cluster;
 mod key_machine;

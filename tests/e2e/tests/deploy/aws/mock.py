@@ -166,6 +166,7 @@ class Aws(BaseHTTPRequestHandler):
         for name in of_type("AWS::SecretsManager::Secret")
         if "GenerateSecretString" in RESOURCES[name]["Properties"]
     }
+    versions = {}
 
     def do_GET(self):
         permit("s3:GetObject", "arn:aws:s3:::" + self.path[1:])
@@ -189,7 +190,10 @@ class Aws(BaseHTTPRequestHandler):
         name = request["SecretId"]
         permit("secretsmanager:" + action, name)
         if action == "PutSecretValue":
-            if self.stored.setdefault(name, request["SecretString"]) != request["SecretString"]:
+            version = name, request["ClientRequestToken"]
+            if version not in self.versions:
+                self.versions[version] = self.stored[name] = request["SecretString"]
+            if self.versions[version] != request["SecretString"]:
                 raise Refusal("ResourceExistsException")
             return {}
         if name not in self.stored:
