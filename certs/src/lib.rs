@@ -76,4 +76,4 @@ pub use profile::{
 pub use request::{CertificateRequest, request, request_with_uris};
 pub use revocation::{Revocation, RevocationList};
 pub use site_status::{SiteState, SiteStatus};
-pub use stored_site::{Renewal, SiteTooLarge, StoredSite, dns_names};
+pub use stored_site::{CertificateKind, Renewal, SiteTooLarge, StoredSite, dns_names};

@@ -12,12 +12,16 @@ use crate::x509::parse;
 use crate::{DnsName, name_covers};
 
 const PREFIX: &str = "site:";
+const POST_QUANTUM_PREFIX: &str = "site-pq:";
+
+const POST_QUANTUM_SUFFIX: &str = " post-quantum";
 
 /// Attribute codes, from the vendor-defined range of PKCS#11.
 const DUE: u64 = 0xc853_0001;
 const FORCED: u64 = 0xc853_0002;
 const FAILURE: u64 = 0xc853_0003;
 const PROGRESS: u64 = 0xc853_0004;
+const PROPERTIES: u64 = 0xc853_0005;
 
 /// A stored site: one host name or wildcard, and its certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,6 +32,19 @@ pub struct StoredSite {
     pub chain: Vec<Vec<u8>>,
     /// `None` if the operator provides the certificates.
     pub renewal: Option<Renewal>,
+    /// Which of the site's certificates this is. Each has an object of its own.
+    pub kind: CertificateKind,
+    /// The chain's `CertificatePropertyList`, which has its trust anchor ID.
+    pub properties: Option<Vec<u8>>,
+}
+
+/// One of the two certificates that a site can have by ACME.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CertificateKind {
+    /// The certificate that any client can get.
+    Classical,
+    /// The certificate of `acme.post-quantum-profile`.
+    PostQuantum,
 }
 
 /// The renewal state of a site whose certificates the proxies order by ACME.
@@ -65,19 +82,60 @@ impl Renewal {
     }
 }
 
+impl CertificateKind {
+    /// The label of the object with this certificate of a site; `None` if the name is too long.
+    pub fn label(self, name: &str) -> Option<GivenLabel> {
+        format!("{}{name}", self.prefix()).try_into().ok()
+    }
+
+    /// Extracts the site name from the label of an object of this kind.
+    pub fn name_from_label(self, label: &GivenLabel) -> Option<&str> {
+        label.as_str().strip_prefix(self.prefix())
+    }
+
+    /// Returns the name of a site's order in logs, findings and metrics.
+    pub fn subject(self, name: &str) -> Box<str> {
+        match self {
+            Self::Classical => name.into(),
+            Self::PostQuantum => format!("{name}{POST_QUANTUM_SUFFIX}").into(),
+        }
+    }
+
+    /// Extracts the site name from a [subject](Self::subject) of this kind.
+    pub fn name_from_subject(self, subject: &str) -> Option<&str> {
+        match (self, subject.strip_suffix(POST_QUANTUM_SUFFIX)) {
+            (Self::Classical, None) => Some(subject),
+            (Self::Classical, Some(_)) => None,
+            (Self::PostQuantum, name) => name,
+        }
+    }
+
+    fn prefix(self) -> &'static str {
+        match self {
+            Self::Classical => PREFIX,
+            Self::PostQuantum => POST_QUANTUM_PREFIX,
+        }
+    }
+}
+
 impl StoredSite {
     /// The label of a marker object that is rewritten whenever a site is removed. It is needed
     /// because engines list changed objects, but not deleted ones.
     pub const REMOVALS: &str = "sites:removed";
 
+    /// Creates a site with its classical certificate.
+    pub fn new(name: DnsName, chain: Vec<Vec<u8>>, renewal: Option<Renewal>) -> Self {
+        Self { name, chain, renewal, kind: CertificateKind::Classical, properties: None }
+    }
+
     /// The label of a name's object; `None` if the name is too long.
     pub fn label(name: &str) -> Option<GivenLabel> {
-        format!("{PREFIX}{name}").try_into().ok()
+        CertificateKind::Classical.label(name)
     }
 
     /// Extracts the site name from an object's label.
     pub fn name_from_label(label: &GivenLabel) -> Option<&str> {
-        label.as_str().strip_prefix(PREFIX)
+        CertificateKind::Classical.name_from_label(label)
     }
 
     /// The object to write after a site was deleted.
@@ -93,7 +151,17 @@ impl StoredSite {
 
     /// Parses an object; `None` if it is not a valid site.
     pub fn from_content(content: &ObjectContent) -> Option<Self> {
-        let name = Self::name_from_label(&content.label)?.parse().ok()?;
+        Self::parse(CertificateKind::Classical, content)
+    }
+
+    /// Like [`Self::from_content`], for an object of either kind.
+    pub fn from_any_content(content: &ObjectContent) -> Option<Self> {
+        Self::from_content(content).or_else(|| Self::parse(CertificateKind::PostQuantum, content))
+    }
+
+    /// Like [`Self::from_content`], for an object of this kind.
+    pub fn parse(kind: CertificateKind, content: &ObjectContent) -> Option<Self> {
+        let name = kind.name_from_label(&content.label)?.parse().ok()?;
         let mut chain = Vec::new();
         let mut rest = &content.value[..];
         while !rest.is_empty() {
@@ -114,7 +182,8 @@ impl StoredSite {
                 progress: attribute(PROGRESS).unwrap_or_default().to_vec(),
             }),
         };
-        Some(Self { name, chain, renewal })
+        let properties = attribute(PROPERTIES).map(<[u8]>::to_vec);
+        Some(Self { name, chain, renewal, kind, properties })
     }
 
     /// Encodes the site as an object.
@@ -131,13 +200,14 @@ impl StoredSite {
                 (PROGRESS, Some(renewal.progress.clone())),
             ]
         });
+        let attributes = attributes.chain([(PROPERTIES, self.properties.clone())]);
         let attribute =
             |(code, value): (_, Option<_>)| Some(ObjectAttribute { code, value: value? });
         let week = self.renewal.as_ref().map(|renewal| renewal.due / Renewal::WEEK);
         let content = ObjectContent {
             class: ObjectClass::Data,
             id: week.map(Renewal::week_id).unwrap_or_default(),
-            label: Self::label(self.name.as_str()).ok_or(SiteTooLarge::Name)?,
+            label: self.kind.label(self.name.as_str()).ok_or(SiteTooLarge::Name)?,
             value: self.chain.concat(),
             attributes: attributes.filter_map(attribute).collect(),
         };
@@ -178,7 +248,7 @@ mod tests {
     fn site(name: &str, certified: &str) -> StoredSite {
         let generated = rcgen::generate_simple_self_signed([certified.to_owned()]).unwrap();
         let chain = vec![generated.cert.der().to_vec(); 2];
-        StoredSite { name: name.parse().unwrap(), chain, renewal: None }
+        StoredSite::new(name.parse().unwrap(), chain, None)
     }
 
     #[test]
@@ -209,6 +279,16 @@ mod tests {
         );
         let long = StoredSite { chain: vec![manual.chain[0].clone(); 100], ..manual };
         assert!(matches!(long.content(), Err(SiteTooLarge::Chain(_))));
+    }
+
+    #[test]
+    fn post_quantum_object_is_not_mistaken_for_a_site() {
+        let kind = CertificateKind::PostQuantum;
+        let site = StoredSite { kind, properties: Some(vec![0, 0]), ..site("a.example", "b") };
+        let content = site.content().unwrap();
+        assert_eq!(content.label.as_str(), "site-pq:a.example");
+        assert_eq!(StoredSite::from_content(&content), None);
+        assert_eq!(StoredSite::from_any_content(&content), Some(site));
     }
 
     #[test]

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
 use hsm_certs::{
-    Certificate, DnsName, ObjectStore, Renewal, SiteStatus, StoredSite, dns_names, to_pem,
+    Certificate, CertificateKind, DnsName, ObjectStore, Renewal, SiteStatus, StoredSite, dns_names,
+    to_pem,
 };
 use keycore_files::printable;
 use keycore_wire::{
@@ -112,11 +113,8 @@ impl NewSites {
             .as_deref()
             .map(|path| CertificateFile::read(path, &self.names))
             .transpose()?;
-        let acme_site = |name: &DnsName| StoredSite {
-            name: name.clone(),
-            chain: Vec::new(),
-            renewal: Some(Renewal::default()),
-        };
+        let acme_site =
+            |name: &DnsName| StoredSite::new(name.clone(), Vec::new(), Some(Renewal::default()));
         let mut new_sites = match &file {
             Some(file) => file.sites.clone(),
             None => self.names.iter().map(acme_site).collect(),
@@ -138,6 +136,10 @@ impl NewSites {
                     Some(old) if self.acme => Ok(with_acme(old)),
                     _ => Ok(site.clone()),
                 })?;
+                // Only a site with ACME has a post-quantum certificate.
+                if self.replace && !self.acme {
+                    engine.direct()?.delete_all(&post_quantum_objects(engine, &site.name)?)?;
+                }
             }
             sites_table(engine, &sites)
         })
@@ -171,8 +173,7 @@ impl<'a> CertificateFile<'a> {
             Ok((spki, chain))
         })?;
         let certified = chain.first().map(|leaf| dns_names(leaf)).unwrap_or_default();
-        let site =
-            |name: &DnsName| StoredSite { name: name.clone(), chain: chain.clone(), renewal: None };
+        let site = |name: &DnsName| StoredSite::new(name.clone(), chain.clone(), None);
         let sites = if names.is_empty() { &certified } else { names }.iter().map(site).collect();
         let file = Self { path, spki, sites };
         let Some(first) = file.sites.first().filter(|_| !certified.is_empty()) else {
@@ -220,8 +221,15 @@ fn site_objects(engine: &UserClient, name: &DnsName) -> Result<Vec<ObjectInfo>, 
     Ok(engine.direct()?.all_labelled(&label)?)
 }
 
+fn post_quantum_objects(engine: &UserClient, name: &DnsName) -> Result<Vec<ObjectInfo>, CliError> {
+    let Some(label) = CertificateKind::PostQuantum.label(name.as_str()) else {
+        return Ok(Vec::new());
+    };
+    Ok(engine.direct()?.all_labelled(&label)?)
+}
+
 fn first_site(objects: &[ObjectInfo]) -> Option<StoredSite> {
-    objects.iter().find_map(|object| StoredSite::from_content(&object.content))
+    objects.iter().find_map(|object| StoredSite::from_any_content(&object.content))
 }
 
 fn only_site(objects: &[ObjectInfo]) -> Result<StoredSite, CliError> {
@@ -266,6 +274,7 @@ fn remove(
         sites.push(describe(engine, &first_site(&labelled).ok_or(NOT_FOUND)?, &HashSet::new())?.1);
         // The served object is deleted last, so that no proxy switches to a duplicate.
         objects.extend(labelled.into_iter().rev());
+        objects.extend(post_quantum_objects(engine, name)?);
     }
     let names = names.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
     connection.confirm(yes, &format!("Stop serving {names}? Type yes: "))?;
@@ -291,6 +300,11 @@ fn renew(engine: &UserClient, names: &[DnsName]) -> Result<Output, CliError> {
         let forced =
             |old: &[ObjectInfo]| Ok(StoredSite { renewal: renewal.clone(), ..only_site(old)? });
         *site = update(engine, &site.name, forced)?;
+        let objects = post_quantum_objects(engine, &site.name)?;
+        if let Some(second) = first_site(&objects) {
+            let forced = content(&StoredSite { renewal, ..second })?;
+            engine.direct()?.put(&forced)?;
+        }
     }
     sites_table(engine, &sites)
 }
@@ -360,12 +374,20 @@ fn rows_table(entries: impl Iterator<Item = ([String; 4], Value)>) -> Output {
 }
 
 fn show(engine: &UserClient, site: &StoredSite) -> Result<Output, CliError> {
-    let ([name, source, expires, state], json) = describe(engine, site, &HashSet::new())?;
+    let ([name, source, expires, state], mut json) = describe(engine, site, &HashSet::new())?;
     let mut properties =
         vec![("name", name), ("source", source), ("expires", expires), ("state", state)];
     properties.extend(next_attempt(site).map(|time| ("next attempt", time)));
     let failure = site.renewal.as_ref().and_then(|renewal| renewal.failure.as_deref());
     properties.extend(failure.map(|failure| ("last failure", printable(failure))));
+    json["post_quantum"] = Value::Null;
+    if let Some(second) = first_site(&post_quantum_objects(engine, &site.name)?) {
+        let ([_, _, expires, state], details) = describe(engine, &second, &HashSet::new())?;
+        properties.extend([("post-quantum state", state), ("post-quantum expiry", expires)]);
+        let failure = details["failure"].as_str();
+        properties.extend(failure.map(|failure| ("post-quantum failure", printable(failure))));
+        json["post_quantum"] = details;
+    }
     let pem: String = site.chain.iter().map(|der| to_pem("CERTIFICATE", der)).collect();
     let text = format!("{}\n{pem}", fields(&properties).trim_end());
     Ok(Output::new(text.trim_end(), json).with("pem", pem.into()))

@@ -256,7 +256,7 @@ impl Inventory<'_> {
         if !has_unique_label {
             finding.details.push("another object has the same label".to_owned());
         }
-        let Some(site) = StoredSite::from_content(content) else {
+        let Some(site) = StoredSite::from_any_content(content) else {
             if let Some(kind) = RecordKind::of(content) {
                 let summary = RecordSummary::new(kind, object);
                 finding.is_ca_record = true;

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 
-use hsm_certs::{DnsName, ObjectStore, Renewal, SiteTooLarge, StoredSite};
+use hsm_certs::{CertificateKind, DnsName, ObjectStore, Renewal, SiteTooLarge, StoredSite};
 use keycore_client::blocking::Client;
 use keycore_wire::{Attribute, KeyAlgorithm, KeyLabel, KeySelector, ObjectInfo};
 
@@ -23,7 +23,7 @@ pub(super) async fn poll(
 ) -> Result<Progress, CertificateError> {
     let name: DnsName = host.parse()?;
     let asset = Asset::Site(name.to_string());
-    let new_site = StoredSite { name, chain: Vec::new(), renewal: Some(Renewal::default()) };
+    let new_site = StoredSite::new(name, Vec::new(), Some(Renewal::default()));
     let content = new_site.content()?;
     let label = content.label.clone();
     let objects = context.engines.run(move |client| Ok(client.all_labelled(&label)?)).await?;
@@ -82,6 +82,9 @@ pub(super) fn remove(client: &RefCell<Client>, host: &str) -> Result<(), Certifi
         }
     }
     client.delete_all(&objects)?;
+    if let Some(label) = CertificateKind::PostQuantum.label(host) {
+        client.delete_all(&client.all_labelled(&label)?)?;
+    }
     client.put(&StoredSite::removal_marker())?;
     Ok(())
 }

@@ -78,7 +78,7 @@ fn create_range(
             fs::write(directory.join(name + ".pem"), certificate.pem())?;
         } else {
             let chain = vec![certificate.der().to_vec()];
-            client.add(&StoredSite { name: name.parse()?, chain, renewal: None }.content()?)?;
+            client.add(&StoredSite::new(name.parse()?, chain, None).content()?)?;
         }
     }
     Ok(())
