@@ -136,7 +136,7 @@ groups:
         labels: {severity: warning}
         annotations: {summary: An order failed or the account was replaced. Run hsm-proxy check.}
       - alert: RenewalAtRisk
-        expr: hsm_proxy_findings{kind="renewal-failing"} > 0
+        expr: hsm_proxy_findings{kind=~"renewal-failing|post-quantum"} > 0
         for: 15m
         labels: {severity: warning}
         annotations: {summary: A certificate can't be renewed. /readyz has the reason.}

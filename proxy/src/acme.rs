@@ -39,6 +39,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hsm_certs::CertificateKind;
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
@@ -48,7 +49,7 @@ pub(crate) use adoption::Origins;
 pub(crate) use dns::{DnsHelper, dns_warnings};
 pub(crate) use operator::Rehearsal;
 pub(crate) use operator::{AccountCommand, inspect};
-pub(crate) use renew_now::{RenewError, Request, ordering_site};
+pub(crate) use renew_now::{RenewError, Request, ordering_site, request_post_quantum};
 pub(crate) use revoked::{Revoked, is_revoked};
 pub(crate) use site::AcmeSite;
 pub(crate) use warnings::{
@@ -109,6 +110,7 @@ struct AuthorityPlan {
     settings: AcmeSettings,
     /// A digest of the file `acme.ca`, so that a reload notices new trust anchors.
     ca_digest: Option<String>,
+    /// A site with a post-quantum certificate has two entries.
     sites: Vec<AcmeSite>,
     /// The hosts of the sites with `cert = "cluster"`.
     cluster_hosts: Arc<ClusterHosts>,
@@ -124,17 +126,25 @@ impl AcmePlan {
         let plan = |settings: AcmeSettings| {
             let (own, foreign): (Vec<_>, Vec<_>) =
                 all.iter().partition(|it| *it.acme.directory(&config.acme) == settings.directory);
-            let sites = own.into_iter().filter_map(|it| {
-                let mut site = AcmeSite::new(&it.host, &it.acme, &settings.certificate_file(it))?;
-                site.wildcard = wildcard_of(it)
-                    .map(|it| SiteFiles { certificate: settings.certificate_file(it) });
-                Some(site)
-            });
+            let mut sites = Vec::new();
+            for it in own {
+                let file = settings.certificate_file(it);
+                let Some(mut site) = AcmeSite::new(&it.host, &it.acme, &file) else { continue };
+                let wildcard = wildcard_of(it);
+                site.wildcard =
+                    wildcard.map(|it| SiteFiles { certificate: settings.certificate_file(it) });
+                if let Some(certificate) = config.post_quantum_file(it) {
+                    let wildcard = wildcard
+                        .map(|it| SiteFiles { certificate: settings.post_quantum_file(it) });
+                    sites.push(site.post_quantum(SiteFiles { certificate }, wildcard));
+                }
+                sites.push(site);
+            }
             // The HTTPS client reports a file that can't be read.
             let read = |path| file_io::read(path, keycore_files::MAX_CERTIFICATE_FILE).ok();
             AuthorityPlan {
                 ca_digest: settings.ca.as_deref().and_then(read).map(|pem| fingerprint(&pem)),
-                sites: sites.collect(),
+                sites,
                 foreign_files: Arc::new(
                     foreign.iter().map(|it| settings.certificate_file(it)).collect(),
                 ),
@@ -228,7 +238,7 @@ async fn follow_plans<T>(
         let has_cluster = running.iter().any(|it| it.cluster.is_some());
         metrics.retain(|site| {
             running.iter().any(|it| it.sites.contains_key(site))
-                || (site == cluster::METRICS_NAME && has_cluster)
+                || (has_cluster && site.split(' ').next() == Some(cluster::METRICS_NAME))
         });
         let has_plain_listener = plan.as_ref().is_some_and(|plan| plan.has_plain_listener);
         let site_count = authorities.iter().map(|it| it.sites.len()).sum();
@@ -264,8 +274,9 @@ async fn follow_plans<T>(
 /// The client of one CA, and its tasks.
 struct AuthorityTasks {
     client: Arc<AcmeClient>,
+    post_quantum: Arc<AcmeClient>,
     sites: HashMap<Box<str>, (AcmeSite, Task)>,
-    cluster: Option<(Arc<ClusterHosts>, Task)>,
+    cluster: Option<(Arc<ClusterHosts>, Vec<Task>)>,
     caa: Option<Task>,
     _account: Task,
 }
@@ -273,7 +284,16 @@ struct AuthorityTasks {
 impl AuthorityTasks {
     fn new(client: Arc<AcmeClient>, tasks: &mut JoinSet<()>) -> Self {
         let account = Task(tasks.spawn(Arc::clone(&client).follow_account()));
-        Self { client, sites: HashMap::new(), cluster: None, caa: None, _account: account }
+        let post_quantum = Arc::new(client.for_post_quantum());
+        let sites = HashMap::new();
+        Self { client, post_quantum, sites, cluster: None, caa: None, _account: account }
+    }
+
+    fn client_for(&self, kind: CertificateKind) -> Arc<AcmeClient> {
+        match kind {
+            CertificateKind::Classical => Arc::clone(&self.client),
+            CertificateKind::PostQuantum => Arc::clone(&self.post_quantum),
+        }
     }
 
     fn is_for(&self, plan: &AuthorityPlan) -> bool {
@@ -289,21 +309,35 @@ impl AuthorityTasks {
             && !hosts.is_empty()
             && let Some(objects) = self.client.objects.clone()
         {
-            let task = cluster::run(Arc::clone(&self.client), objects, Arc::clone(hosts));
-            self.cluster = Some((Arc::clone(hosts), Task(tasks.spawn(task))));
+            let post_quantum = Arc::new(hosts.with_post_quantum(&self.client.settings));
+            let mut started = Vec::new();
+            for (kind, hosts) in [
+                (CertificateKind::Classical, Arc::clone(hosts)),
+                (CertificateKind::PostQuantum, post_quantum),
+            ] {
+                if !hosts.is_empty() {
+                    let task =
+                        cluster::run(kind, self.client_for(kind), Arc::clone(&objects), hosts);
+                    started.push(Task(tasks.spawn(task)));
+                }
+            }
+            self.cluster = Some((Arc::clone(hosts), started));
         }
         let count = self.sites.len();
         let by_name: HashMap<_, _> = sites.iter().map(|site| (&*site.name, site)).collect();
         self.sites.retain(|name, (site, _)| by_name.get(&**name).is_some_and(|it| **it == *site));
         let new: Vec<_> =
             sites.iter().filter(|site| !self.sites.contains_key(&site.name)).collect();
+        let is_classical = |site: &&AcmeSite| site.kind == CertificateKind::Classical;
         if !new.is_empty() || count != sites.len() {
-            self.caa = Some(Task(tasks.spawn(Arc::clone(&self.client).monitor_caa(sites.clone()))));
+            let classical = sites.iter().filter(is_classical).cloned().collect();
+            self.caa = Some(Task(tasks.spawn(Arc::clone(&self.client).monitor_caa(classical))));
         }
+        let new_count = new.iter().copied().filter(is_classical).count();
         let spread =
-            STARTUP_JITTER_PER_SITE.saturating_mul(u32::try_from(new.len()).unwrap_or(u32::MAX));
+            STARTUP_JITTER_PER_SITE.saturating_mul(u32::try_from(new_count).unwrap_or(u32::MAX));
         for site in new {
-            let client = Arc::clone(&self.client);
+            let client = self.client_for(site.kind);
             let interim = plan.interim.get(&site.name).cloned().unwrap_or_default();
             let delay = spread.mul_f64(random_fraction());
             let owned = site.clone().with_interim(&interim);
@@ -356,12 +390,17 @@ impl Observed {
         let mut observed = Self { site_count, ..Self::default() };
         observed.with_rotated_key.extend(health.with_rotated_key.iter().map(|site| name(site)));
         for entry in &health.problems {
-            let sites = match entry.problem {
-                Problem::Key(_) => &mut observed.without_key,
-                Problem::KeyExpires(_) => &mut observed.with_rotated_key,
+            let (sites, kind) = match entry.problem {
+                Problem::Key(_) => (&mut observed.without_key, CertificateKind::Classical),
+                Problem::NegotiatedKey(_) => {
+                    (&mut observed.without_key, CertificateKind::PostQuantum)
+                }
+                Problem::KeyExpires(_) => {
+                    (&mut observed.with_rotated_key, CertificateKind::Classical)
+                }
                 _ => continue,
             };
-            sites.insert(name(&entry.site));
+            sites.insert(kind.subject(&name(&entry.site)));
         }
         observed
     }
@@ -395,10 +434,11 @@ fn start(
         metrics: Arc::clone(metrics),
         order_permits: Semaphore::new(MAX_CONCURRENT_ORDERS),
         ari_permits: Semaphore::new(MAX_CONCURRENT_ARI_REQUESTS),
-        registration_lock: Mutex::new(()),
+        paused_until: std::sync::Mutex::default(),
+        registration_lock: Arc::default(),
         dns_sequential_lock: Arc::clone(dns_sequential_lock),
         account_url: watch::Sender::default(),
-        key_warnings: Mutex::default(),
+        key_warnings: Arc::default(),
         attempt_timeout: site::ATTEMPT_TIMEOUT,
         observed: watch::Sender::default(),
     }))

@@ -10,6 +10,7 @@ pub(crate) mod history;
 pub(crate) mod interim;
 pub(crate) mod metrics;
 mod ml_dsa;
+pub(crate) mod negotiated;
 pub(crate) mod ocsp;
 #[cfg(test)]
 pub(crate) mod pinned_tests;
@@ -18,4 +19,5 @@ pub(crate) mod retained;
 pub(crate) mod selection;
 pub(crate) mod served;
 pub(crate) mod system_roots;
+pub(crate) mod trust_anchor;
 mod validation;

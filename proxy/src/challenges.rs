@@ -42,6 +42,7 @@ pub(crate) struct Challenges {
 pub(crate) struct ResponseGuard {
     challenges: Arc<Challenges>,
     name: Box<str>,
+    config: Arc<ServerConfig>,
 }
 
 impl Challenges {
@@ -104,8 +105,9 @@ impl Challenges {
         certificate: CertifiedKey,
     ) -> Result<ResponseGuard, rustls::Error> {
         let config = challenge_config(certificate)?;
-        self.handshakes.write().unwrap_or_else(PoisonError::into_inner).insert(name.into(), config);
-        Ok(ResponseGuard { challenges: Arc::clone(self), name: name.into() })
+        let mut handshakes = self.handshakes.write().unwrap_or_else(PoisonError::into_inner);
+        handshakes.insert(name.into(), Arc::clone(&config));
+        Ok(ResponseGuard { challenges: Arc::clone(self), name: name.into(), config })
     }
 }
 
@@ -151,11 +153,11 @@ pub(crate) fn is_token(text: &str) -> bool {
 
 impl Drop for ResponseGuard {
     fn drop(&mut self) {
-        self.challenges
-            .handshakes
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&self.name);
+        let mut all = self.challenges.handshakes.write().unwrap_or_else(PoisonError::into_inner);
+        // The site's other order may have replaced it.
+        if all.get(&self.name).is_some_and(|current| Arc::ptr_eq(current, &self.config)) {
+            all.remove(&self.name);
+        }
     }
 }
 

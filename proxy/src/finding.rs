@@ -61,6 +61,7 @@ labels! {
         ServerFailing = "server-failing",
         RequestsFailing = "requests-failing",
         RenewalFailing = "renewal-failing",
+        PostQuantum = "post-quantum",
         KeyEnds = "key-ends",
         ExpiresSoon = "expires-soon",
         UpgradeFailed = "upgrade-failed",
@@ -154,6 +155,9 @@ impl Kind {
             Self::RequestsFailing => "see the logs of the application and the proxy",
             Self::RenewalFailing => "fix the cause, then run `hsm-proxy renew` for the site",
             Self::UpgradeFailed => "fix the cause, which the log has, and send SIGUSR2 again",
+            Self::PostQuantum => {
+                "renew or replace it; while it is unusable, clients get the classical certificate"
+            }
             Self::KeyEnds => "get a certificate for the new key before that",
         }
     }

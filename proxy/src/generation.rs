@@ -178,6 +178,10 @@ impl Generation {
         if let Some(survey) = self.survey() {
             let in_cluster = self.directories().filter(|(_, directory)| directory.path().is_none());
             let in_cluster: HashSet<_> = in_cluster.map(|(site, _)| site).collect();
+            health.add_post_quantum(&survey, |name| {
+                let negotiated = self.sites.find(name).and_then(|it| it.certificates.negotiated());
+                negotiated.is_some_and(|it| it.cluster.is_some())
+            });
             health.add_cluster(survey, |name| {
                 self.sites.find(name).is_some_and(|site| !in_cluster.contains(site.name()))
             });

@@ -48,6 +48,7 @@ mod spool;
 mod stack_wipe;
 mod throttle;
 mod tls;
+mod tls_codec;
 mod trace_ids;
 mod unix_time;
 mod uploads;

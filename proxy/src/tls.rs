@@ -23,6 +23,7 @@ use rustls::{ServerConfig, SupportedCipherSuite};
 
 pub(crate) use tickets::TicketKeys;
 
+use crate::certs::negotiated::Negotiated;
 use crate::certs::selection::KeyKinds;
 use crate::config::TlsSettings;
 use crate::signing;
@@ -122,7 +123,11 @@ impl Tls {
             };
             // With a lookup, each name has a certificate of either kind.
             let looked_up = site.certificates.lookup().map(|_| KeyKinds::MlDsa);
-            for kinds in [site.certificates.key_kinds()].into_iter().chain(looked_up) {
+            let negotiated =
+                site.certificates.negotiated().into_iter().flat_map(Negotiated::key_kinds);
+            for kinds in
+                [site.certificates.key_kinds()].into_iter().chain(looked_up).chain(negotiated)
+            {
                 if all[kinds as usize].is_some() {
                     continue;
                 }
@@ -283,9 +288,11 @@ impl ResolvesServerCert for SniResolver {
             },
             Self::Site(site) => site,
         };
-        if site.certificates.lookup().is_some() {
-            // It was looked up before the handshake began.
-            return signing::in_progress::current()?.certificate.clone();
+        // These were selected before the handshake began.
+        if (site.certificates.lookup().is_some() || site.certificates.negotiated().is_some())
+            && let Some(certificate) = &signing::in_progress::current()?.certificate
+        {
+            return Some(Arc::clone(certificate));
         }
         site.certificates.for_client(&client_hello).cloned()
     }

@@ -430,6 +430,8 @@ impl Config {
     /// duplicates.
     pub fn files(&self) -> impl Iterator<Item = PathBuf> {
         let certificates = self.sites.iter().flat_map(|site| self.certificate_files(site));
+        let post_quantum = self.sites.iter().filter_map(|site| self.post_quantum_file(site));
+        let certificates = certificates.chain(post_quantum);
         let client_cas = self.sites.iter().filter_map(|site| site.client_ca.as_ref());
         let upstreams =
             self.upstreams.iter().flat_map(|it| it.tls_ca.iter().chain(&it.client_cert));
@@ -506,6 +508,18 @@ impl Config {
             CertificateSource::Directory(_) | CertificateSource::Cluster => Vec::new(),
             CertificateSource::None => Vec::new(),
         }
+    }
+
+    /// Returns the file of a site's post-quantum certificate, if it orders one.
+    pub fn post_quantum_file(&self, site: &SiteSettings) -> Option<PathBuf> {
+        let is_ordered =
+            site.cert.is_acme() && site.acme.post_quantum_profile(&self.acme).is_some();
+        is_ordered.then(|| self.acme.post_quantum_file(site))
+    }
+
+    /// Whether a site serves the post-quantum certificates that are stored in the cluster.
+    pub fn has_post_quantum_in_cluster(&self, site: &SiteSettings) -> bool {
+        site.cert.is_ordered_in_cluster() && site.acme.post_quantum_profile(&self.acme).is_some()
     }
 
     /// Returns one site for each certificate with `cert = "acme"`. Sites and streams with the same

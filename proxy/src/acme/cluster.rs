@@ -5,11 +5,12 @@ mod claim;
 mod due_sites;
 mod early_sites;
 mod host;
+mod post_quantum;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use hsm_certs::Renewal;
+use hsm_certs::{CertificateKind, Renewal};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
@@ -41,22 +42,23 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
 const MIN_ARI_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 const ARI_REQUEST_SPACING: Duration = Duration::from_secs(2);
 
-/// Renews the sites that match one of `hosts`, until the task is aborted.
+/// Renews this kind of certificate for the sites that match `hosts`, until the task is aborted.
 pub(super) async fn run(
+    kind: CertificateKind,
     client: Arc<AcmeClient>,
     objects: Arc<dyn SharedObjects>,
     hosts: Arc<ClusterHosts>,
 ) {
-    let mut due_sites = DueSites::new(Arc::clone(&objects), Arc::clone(&hosts));
+    let mut due_sites = DueSites::new(kind, Arc::clone(&objects), Arc::clone(&hosts));
     let mut early_sites =
-        EarlySites::new(Arc::clone(&client), Arc::clone(&objects), Arc::clone(&hosts));
+        EarlySites::new(kind, Arc::clone(&client), Arc::clone(&objects), Arc::clone(&hosts));
     let mut orders = JoinSet::new();
     loop {
         let updated = spawn_blocking(move || {
-            if let Err(error) =
-                due_sites.update(unix_time::now()).and_then(|()| early_sites.update())
-            {
-                tracing::debug!(%error, "can't get updates of the cluster's sites");
+            let now = unix_time::now();
+            match due_sites.update(now).and_then(|()| early_sites.update()) {
+                Ok(settled) => settled.iter().for_each(|name| due_sites.add(now, name)),
+                Err(error) => tracing::debug!(%error, "can't get updates of the cluster's sites"),
             }
             (due_sites, early_sites)
         });
@@ -74,7 +76,8 @@ pub(super) async fn run(
             let max_wait =
                 MIN_ARI_INTERVAL.max(ARI_REQUEST_SPACING.saturating_mul(due_sites.object_count()));
             orders.spawn(async move {
-                let outcome = process_site(&client, objects, &name, &overrides, max_wait, is_early);
+                let site = (kind, &*name);
+                let outcome = process_site(&client, objects, site, &overrides, max_wait, is_early);
                 (outcome.await, name, is_early)
             });
         }
@@ -101,27 +104,31 @@ pub(super) async fn run(
 async fn process_site(
     client: &AcmeClient,
     objects: Arc<dyn SharedObjects>,
-    name: &str,
+    (kind, name): (CertificateKind, &str),
     overrides: &SiteAcmeSettings,
     max_wait: Duration,
     is_early: bool,
 ) -> Result<Option<Duration>, AcmeError> {
-    let _permit = client.order_permits.acquire().await;
+    let _permit = client.order_permit().await;
     let owned_name = name.to_owned();
-    let take =
-        move || OrderClaim::take(objects, &owned_name, unix_time::now(), LEASE_DURATION, is_early);
+    let take = move || {
+        if kind == CertificateKind::PostQuantum && !post_quantum::prepare(&*objects, &owned_name)? {
+            return Ok(Claim::NoSite);
+        }
+        OrderClaim::take(objects, (kind, &owned_name), unix_time::now(), LEASE_DURATION, is_early)
+    };
     let (claim, renewal) = match on_blocking_thread(take).await? {
         Claim::Taken(claim, renewal) => (claim, renewal),
         Claim::NotNow => return Ok(Some(HEARTBEAT_INTERVAL)),
         Claim::NoSite => return Ok(None),
     };
     let site = AcmeSite::from_claim(name, overrides, Arc::clone(&claim));
-    let site = site.ok_or_else(|| AcmeError::NotOrdered(name.to_owned()))?;
+    let site = site.ok_or_else(|| AcmeError::NotOrdered(name.to_owned()))?.with_kind(kind);
     // Without a `failure`, the stored one remains.
     let postpone = |wait: Duration, failure: Option<Option<String>>| {
         let claim = Arc::clone(&claim);
         on_blocking_thread(move || {
-            claim.change(|_, renewal| {
+            claim.change(|renewal| {
                 renewal.due = unix_time::now() + wait.as_secs() + 1;
                 if let Some(failure) = failure {
                     renewal.failure = failure;

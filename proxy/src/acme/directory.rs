@@ -10,7 +10,7 @@ use tokio::sync::Mutex;
 
 use super::error::AcmeError;
 use super::https::{HttpsClient, or_default};
-use crate::config::AcmeUrl;
+use crate::config::{AcmeSettings, AcmeUrl};
 
 /// How long a directory is cached. CAs rate-limit requests for it.
 const CACHE_TTL: Duration = Duration::from_secs(3600);
@@ -71,15 +71,22 @@ impl Directory {
         names.filter_map(|name| name.as_str()?.parse().ok()).collect()
     }
 
-    /// Fails if the CA does not offer `profile`. A CA without profiles would ignore the request.
-    pub(super) fn check_profile(&self, profile: &str) -> Result<(), AcmeError> {
+    /// Fails if the CA does not offer the `profile` of an order. A CA without profiles would ignore
+    /// the request.
+    pub(super) fn check_profile(&self, settings: &AcmeSettings) -> Result<(), AcmeError> {
+        let Some(profile) = settings.profile.as_deref() else { return Ok(()) };
         let profiles = self.meta.profiles.as_object().into_iter().flatten();
         let names: Vec<_> = profiles.map(|(name, _)| name.as_str()).collect();
         if names.contains(&profile) {
             return Ok(());
         }
         let offered = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-        Err(AcmeError::NoSuchProfile { profile: profile.to_owned(), offered })
+        let setting = if settings.post_quantum_profile == settings.profile {
+            "acme.post-quantum-profile"
+        } else {
+            "acme.profile"
+        };
+        Err(AcmeError::NoSuchProfile { setting, profile: profile.to_owned(), offered })
     }
 }
 

@@ -132,8 +132,13 @@ pub(super) enum AcmeError {
         other_challenge_hint(*.other), name = sanitize(name)
     )]
     NoSuchChallenge { name: String, kind: &'static str, other: Option<&'static str> },
-    #[error("acme.profile: the CA has no profile {profile:?}; it offers {}", sanitize(offered))]
-    NoSuchProfile { profile: String, offered: String },
+    #[error("{setting}: the CA has no profile {profile:?}; it offers {}", sanitize(offered))]
+    NoSuchProfile { setting: &'static str, profile: String, offered: String },
+    #[error(
+        "the site's key is in a device, and devices don't support ML-DSA: set the site's \
+         acme.post-quantum-profile to \"\""
+    )]
+    KeyInDevice,
     #[error("invalid response from the CA: {0}")]
     Malformed(&'static str),
     #[error("the issued certificate: {0}")]

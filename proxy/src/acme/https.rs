@@ -42,6 +42,7 @@ pub(super) struct HttpsClient {
     directory: AcmeUrl,
     second_host_timed_out_at: Mutex<Option<Instant>>,
     proxy: HttpProxy,
+    accept: HeaderValue,
     pub(super) request_timeout: Duration,
 }
 
@@ -62,6 +63,7 @@ impl HttpsClient {
             directory: directory.clone(),
             second_host_timed_out_at: Mutex::default(),
             proxy: HttpProxy::default(),
+            accept: HeaderValue::from_static("*/*"),
             request_timeout: REQUEST_TIMEOUT,
         }
     }
@@ -71,6 +73,12 @@ impl HttpsClient {
             proxy: settings.http_proxy.clone(),
             ..Self::new(settings.ca.as_deref(), &settings.directory)
         }
+    }
+
+    /// Asks for certificates with their properties, which have the trust anchor ID.
+    pub(super) fn with_properties(self) -> Self {
+        let accept = "application/pem-certificate-chain-with-properties, */*;q=0.9";
+        Self { accept: HeaderValue::from_static(accept), ..self }
     }
 
     /// Returns the TLS configuration, loading the trust anchors if necessary.
@@ -163,7 +171,7 @@ impl HttpsClient {
         let headers = request.headers_mut();
         headers.insert(HOST, HeaderValue::from_bytes(host.as_bytes()).map_err(io::Error::other)?);
         headers.insert(USER_AGENT, http_client::AGENT);
-        headers.insert(ACCEPT, HeaderValue::from_static("*/*"));
+        headers.insert(ACCEPT, self.accept.clone());
         if request.method() == Method::POST {
             request
                 .headers_mut()
@@ -192,7 +200,10 @@ impl Reply {
     pub(super) fn alternates(&self) -> Vec<AcmeUrl> {
         let values = self.headers.get_all(LINK).iter().filter_map(|it| it.to_str().ok());
         let links = values.flat_map(|it| it.split('<')).filter_map(|it| it.split_once('>'));
-        let alternates = links.filter(|(_, parameters)| parameters.contains("alternate"));
+        // An `acme-optional-alternate` suits only some clients, and may not exist yet.
+        let alternates = links.filter(|(_, parameters)| {
+            parameters.split([';', ',', '=', '"', ' ']).any(|word| word == "alternate")
+        });
         alternates.filter_map(|(url, _)| url.parse().ok()).collect()
     }
 

@@ -127,9 +127,7 @@ impl OrderFlow<'_> {
     pub(super) async fn begin(&self, replaces: Option<&str>) -> Result<AcmeUrl, AcmeError> {
         let names = self.names.as_slice().iter();
         let names: Vec<_> = names.map(|name| field(&name.to_string())).collect::<Result<_, _>>()?;
-        if let Some(profile) = &self.settings.profile {
-            self.account.directory().check_profile(profile)?;
-        }
+        self.account.directory().check_profile(self.settings)?;
         let profile = self.settings.profile.as_deref().map(field).transpose()?;
         let payload = |replaces| AcmePayload::NewOrder {
             names: names.clone(),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hsm_certs::{Renewal, StoredSite};
+use hsm_certs::{CertificateKind, Renewal, StoredSite};
 use keycore_wire::ObjectInfo;
 use time::OffsetDateTime;
 
@@ -86,24 +86,20 @@ impl Request {
         name: &str,
         cluster: impl FnOnce() -> Result<Option<Arc<dyn SharedObjects>>, E>,
     ) -> Result<Self, E> {
-        let mut sites = config.sites.iter().filter(|site| site.cert.is_acme());
-        if let Some(site) =
-            sites.find(|site| site.host.iter().any(|it| it.certified_name() == name))
-        {
+        if let Some(site) = site_with_host(config, name) {
             return Ok(Self::for_site(config, ordering_site(config, site))?);
         }
         let stored = config.sites.iter().filter(|site| site.cert.is_ordered_in_cluster());
         ClusterHosts::new(stored).find(name).ok_or(RenewError::NoSuchSite)?;
         let objects = cluster()?.ok_or(RenewError::NoSuchSite)?;
-        force(&*objects, name)?;
+        force(&*objects, CertificateKind::Classical, name)?;
         let target = Target::Cluster { objects, name: name.to_owned() };
         Ok(Self { target, start_timeout: START_TIMEOUT })
     }
 
     fn for_site(config: &Config, site: &SiteSettings) -> Result<Self, RenewError> {
         let files = SiteFiles { certificate: config.acme.certificate_file(site) };
-        let id = fingerprint(&random_fraction().to_be_bytes());
-        write_request(&files, &id)?;
+        let id = write_request(&files)?;
         let start_timeout = START_TIMEOUT + file_poll_interval(config.sites.len());
         Ok(Self { target: Target::Files { files, id }, start_timeout })
     }
@@ -154,7 +150,7 @@ impl Request {
                 }
             }
             Target::Cluster { objects, name } => {
-                let (_, site) = find(&**objects, name)?;
+                let (_, site) = find(&**objects, CertificateKind::Classical, name)?;
                 match (site.not_after(), site.renewal) {
                     (_, Some(Renewal { failure: Some(failure), .. })) => {
                         Err(RenewError::Failed(failure))
@@ -170,6 +166,40 @@ impl Request {
     }
 }
 
+/// Requests the post-quantum certificate of the site that `request` has renewed, and does not wait
+/// for it. Returns whether the site has such an order. Blocks.
+pub(crate) fn request_post_quantum(
+    config: &Config,
+    name: &str,
+    request: &Request,
+) -> Result<bool, RenewError> {
+    if let Target::Cluster { objects, name } = &request.target {
+        let hosts = ClusterHosts::from_config(config).with_post_quantum(&config.acme);
+        if hosts.find(name).is_none() {
+            return Ok(false);
+        }
+        return match force(&**objects, CertificateKind::PostQuantum, name) {
+            // The proxies are about to create it.
+            Ok(()) | Err(RenewError::NoSuchSite) => Ok(true),
+            Err(error) => Err(error),
+        };
+    }
+    let site = site_with_host(config, name).map(|site| ordering_site(config, site));
+    let Some(certificate) = site.and_then(|site| config.post_quantum_file(site)) else {
+        return Ok(false);
+    };
+    // Without the directory, the first order has not begun.
+    if config.acme.post_quantum_dir().exists() {
+        write_request(&SiteFiles { certificate })?;
+    }
+    Ok(true)
+}
+
+fn site_with_host<'a>(config: &'a Config, name: &str) -> Option<&'a SiteSettings> {
+    let mut sites = config.sites.iter().filter(|site| site.cert.is_acme());
+    sites.find(|site| site.host.iter().any(|it| it.certified_name() == name))
+}
+
 /// Returns the site whose order renews the certificate of `site`. Blocks.
 pub(crate) fn ordering_site<'a>(config: &'a Config, site: &'a SiteSettings) -> &'a SiteSettings {
     let files = SiteFiles { certificate: config.acme.certificate_file(site) };
@@ -179,19 +209,21 @@ pub(crate) fn ordering_site<'a>(config: &'a Config, site: &'a SiteSettings) -> &
         .unwrap_or(site)
 }
 
-/// Creates the file of a request. Follows no link in its place, because the caller may be root.
-fn write_request(files: &SiteFiles, id: &str) -> Result<(), RenewError> {
+/// Creates the file of a request, and returns its id. Follows no link in its place, because the
+/// caller may be root.
+fn write_request(files: &SiteFiles) -> Result<String, RenewError> {
+    let id = fingerprint(&random_fraction().to_be_bytes());
     let path = files.request_file();
     match atomic_file::replace(&path, id.as_bytes(), Access::Public, Durability::Unsynced) {
-        Ok(_) => Ok(()),
+        Ok(_) => Ok(id),
         Err(source) => Err(RenewError::Unwritable { path, source }),
     }
 }
 
 /// Makes a site of the cluster due, like `hsm site renew`.
-fn force(objects: &dyn SharedObjects, name: &str) -> Result<(), RenewError> {
+fn force(objects: &dyn SharedObjects, kind: CertificateKind, name: &str) -> Result<(), RenewError> {
     for _ in 0..MAX_ATTEMPTS {
-        let (object, mut site) = find(objects, name)?;
+        let (object, mut site) = find(objects, kind, name)?;
         // The current order may have a certificate already.
         let mut progress = Progress::parse(&site.renewal.take().unwrap_or_default().progress);
         progress.clear_failures();
@@ -207,10 +239,11 @@ fn force(objects: &dyn SharedObjects, name: &str) -> Result<(), RenewError> {
 /// Returns the ACME site that proxies serve under this name.
 pub(super) fn find(
     objects: &dyn SharedObjects,
+    kind: CertificateKind,
     name: &str,
 ) -> Result<(ObjectInfo, StoredSite), RenewError> {
-    let label = StoredSite::label(name).ok_or(RenewError::NoSuchSite)?;
+    let label = kind.label(name).ok_or(RenewError::NoSuchSite)?;
     let object = objects.all_labelled(&label)?.into_iter().next().ok_or(RenewError::NoSuchSite)?;
-    let site = StoredSite::from_content(&object.content).filter(|site| site.renewal.is_some());
+    let site = StoredSite::parse(kind, &object.content).filter(|site| site.renewal.is_some());
     Ok((object, site.ok_or(RenewError::NoSuchSite)?))
 }

@@ -5,6 +5,7 @@ mod caa;
 mod files;
 mod key;
 mod outage;
+mod post_quantum;
 mod subset;
 
 use std::collections::HashSet;
@@ -13,12 +14,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use hsm_certs::{ServerNames, name_covers};
+use hsm_certs::{CertificateKind, ServerNames, name_covers};
 use keycore_service::proxy_output::{ORDER_FAILED, ORDER_SUCCEEDED};
 use keycore_wire::{AcmeText, KeyLabel, PublicKeyReply, SpkiSha256};
 use time::OffsetDateTime;
 use tokio::sync::{Mutex, Semaphore, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::cluster::{self, OrderClaim};
 use super::directory::DirectoryCache;
@@ -71,7 +72,13 @@ const MAX_CHAIN_LEN: usize = 10;
 /// A site whose certificate is obtained through ACME.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AcmeSite {
+    /// Its name in logs and metrics.
     pub(super) name: Box<str>,
+    /// Its name in the labels of keys, which is its first host.
+    key_name: Box<str>,
+    pub(super) kind: CertificateKind,
+    /// The site's classical order, if this is the post-quantum one with `cert = "acme"`.
+    classical: Option<Box<Self>>,
     hosts: Vec<HostPattern>,
     pub(super) names: ServerNames,
     overrides: SiteAcmeSettings,
@@ -116,6 +123,9 @@ impl AcmeSite {
         let names = names.collect::<Result<Vec<_>, _>>().ok()?;
         Some(Self {
             name: hosts.first()?.as_str().into(),
+            key_name: hosts.first()?.as_str().into(),
+            kind: CertificateKind::Classical,
+            classical: None,
             hosts: hosts.to_vec(),
             names: ServerNames::new(names).ok()?,
             overrides: overrides.clone(),
@@ -123,6 +133,10 @@ impl AcmeSite {
             wildcard: None,
             interim_names: Vec::new(),
         })
+    }
+
+    pub(super) fn with_kind(self, kind: CertificateKind) -> Self {
+        Self { name: kind.subject(&self.key_name), kind, ..self }
     }
 
     pub(super) fn with_interim(mut self, interim: &[RetainedChain]) -> Self {
@@ -159,7 +173,7 @@ impl AcmeSite {
 
     /// Returns the usual label of a new key of the site.
     pub(super) fn key_label(&self, settings: &AcmeSettings) -> Result<KeyLabel, AcmeError> {
-        site_key::label(&self.name, site_key::new_algorithm(settings))
+        site_key::label(&self.key_name, site_key::new_algorithm(settings))
     }
 
     /// Returns the certificate that the site has, if it covers all hosts of the site.
@@ -197,15 +211,17 @@ pub(super) struct AcmeClient {
     pub(super) metrics: Arc<AcmeMetrics>,
     /// The permits for orders.
     pub(super) order_permits: Semaphore,
+    /// No order starts before this time.
+    pub(super) paused_until: std::sync::Mutex<Option<Instant>>,
     /// The permits for ARI requests.
     pub(super) ari_permits: Semaphore,
     /// Held while an account is looked up or registered, since an external account binding may be
     /// valid only once.
-    pub(super) registration_lock: Mutex<()>,
+    pub(super) registration_lock: Arc<Mutex<()>>,
     /// Held during an order with `dns-sequential`, since sites may share the one TXT value.
     pub(super) dns_sequential_lock: Arc<Mutex<()>>,
     /// The warnings about keys that have been logged.
-    pub(super) key_warnings: Mutex<HashSet<String>>,
+    pub(super) key_warnings: Arc<Mutex<HashSet<String>>>,
     /// Timeout for one attempt, not counting DNS propagation.
     pub(super) attempt_timeout: Duration,
     pub(super) observed: watch::Sender<Observed>,
@@ -276,7 +292,7 @@ impl AcmeClient {
     ) -> Option<Duration> {
         let chain = site.certificate().await?;
         let keys = Arc::clone(&self.keys);
-        let name = site.name.clone();
+        let name = site.key_name.clone();
         let settings = self.settings.clone();
         let examine = move || {
             let state = site_key::certified_key_state(&*keys, &name, &settings, &chain);
@@ -336,7 +352,7 @@ impl AcmeClient {
     }
 
     fn settings_of(&self, site: &AcmeSite) -> AcmeSettings {
-        site.overrides.apply(&self.settings)
+        site.overrides.apply(&self.settings).for_kind(site.kind)
     }
 
     pub(super) fn has_failed_with_other_settings(
@@ -446,15 +462,19 @@ impl AcmeClient {
                 self.metrics
                     .set_reason(&site.name, outcome.as_ref().err().map(ToString::to_string));
                 self.metrics.set_success(&site.name, outcome.is_ok());
-                &site.name
+                site.name.clone()
             }
             // The gauge follows the stored sites, whichever proxy has ordered for them.
-            Storage::Cluster(_) => cluster::METRICS_NAME,
+            Storage::Cluster(_) => site.kind.subject(cluster::METRICS_NAME),
         };
-        self.metrics.record_attempt(metrics_name, started, outcome.is_ok());
+        self.metrics.record_attempt(&metrics_name, started, outcome.is_ok());
         let last_failure = progress.failure.take();
         self.record_outcome(site, progress, &outcome).await;
         match &outcome {
+            Ok(chain) if site.kind == CertificateKind::PostQuantum => {
+                let not_after = chain.not_after();
+                tracing::info!(site = &*site.name, %not_after, "stored a post-quantum certificate");
+            }
             Ok(chain) => tracing::info!(
                 site = &*site.name,
                 not_after = %chain.not_after(),
@@ -470,7 +490,13 @@ impl AcmeClient {
             Err(error) => {
                 let retry_in = progress.pause(SystemTime::now()).as_secs();
                 let failures = progress.failures;
-                tracing::error!(site = &*site.name, %error, failures, retry_in, "{ORDER_FAILED}");
+                let name = &*site.name;
+                if site.kind == CertificateKind::PostQuantum {
+                    let message = "the post-quantum order failed";
+                    tracing::warn!(site = name, %error, failures, retry_in, "{message}");
+                } else {
+                    tracing::error!(site = name, %error, failures, retry_in, "{ORDER_FAILED}");
+                }
             }
         }
         outcome.map(drop)
@@ -497,7 +523,7 @@ impl AcmeClient {
                 let current = site.stored_certificate().await;
                 let valid = current.filter(|chain| chain.not_after() > OffsetDateTime::now_utc());
                 let lifetime = valid.as_ref().map(renewal::lifetime);
-                let base = self.settings.retry;
+                let base = self.first_backoff(site);
                 let pause =
                     renewal::backoff(progress.failures, base, lifetime, failure.retry_after());
                 progress.set_pause(SystemTime::now(), pause);
@@ -510,6 +536,10 @@ impl AcmeClient {
                         progress.abandon_order();
                     }
                 }
+                if site.kind == CertificateKind::PostQuantum {
+                    self.spare_rate_limits(progress, failure);
+                }
+                progress.has_discarded_certificate = false;
             }
         }
         let was_unsaved = progress.is_unsaved;
@@ -589,6 +619,9 @@ impl AcmeClient {
         // Check first that progress can be stored. Otherwise an order or a key would be created and
         // then forgotten.
         self.write(site, progress).await?;
+        if site.kind == CertificateKind::PostQuantum {
+            self.refuse_device_key(site).await?;
+        }
         let directory = settings.directory.to_string();
         let is_same_ca = progress.origin().map(|origin| origin.directory == directory);
         let account = self.open_account(is_same_ca == Some(true)).await?;
@@ -607,6 +640,12 @@ impl AcmeClient {
             let key = self.site_key(site, Occasion::Resumption).await?;
             match self.complete(site, &flow, &order_url, &key, progress, failed).await {
                 Ok(chain) => return Ok(chain),
+                Err(failure)
+                    if site.kind == CertificateKind::PostQuantum
+                        && progress.has_discarded_certificate =>
+                {
+                    return Err(failure);
+                }
                 // The operator's request resets the failures, and so starts a new order too.
                 Err(AcmeError::Untrusted(_))
                     if progress.failures.is_multiple_of(MAX_UNTRUSTED_DOWNLOADS) =>
@@ -680,6 +719,15 @@ impl AcmeClient {
         if chain.len() > MAX_CHAIN_SIZE {
             return Err(AcmeError::Malformed("its chain of certificates is longer than 64 KiB"));
         }
+        if site.kind == CertificateKind::PostQuantum {
+            // Only clients can judge its proof, so it is not compared with its predecessor.
+            let install = move |storage: &Storage| {
+                let chain = Chain::from_pem(&chain, Path::new("its chain"))?;
+                check_ordered(&chain, &key, &hosts)?;
+                storage.install_post_quantum(&chain).map(|()| chain)
+            };
+            return site.storage.run(install).await;
+        }
         let protected = Arc::clone(&self.observed.borrow().foreign_files);
         let history = History::new(&self.settings.state_dir);
         let keys = Arc::clone(&self.keys);
@@ -714,6 +762,14 @@ pub(super) fn check_issued(
     hosts: &[HostPattern],
 ) -> Result<Chain, AcmeError> {
     let chain = parse_chain(certificates)?;
+    check_ordered(&chain, key, hosts).map(|()| chain)
+}
+
+fn check_ordered(
+    chain: &Chain,
+    key: &PublicKeyReply,
+    hosts: &[HostPattern],
+) -> Result<(), AcmeError> {
     if chain.spki().as_ref() != key.spki {
         return Err(AcmeError::KeyMismatch);
     }
@@ -725,7 +781,7 @@ pub(super) fn check_issued(
     }
     match hosts.iter().find(|host| !chain.covers(host)) {
         Some(host) => Err(AcmeError::NameMismatch(host.to_string())),
-        None => Ok(chain),
+        None => Ok(()),
     }
 }
 

@@ -69,6 +69,9 @@ pub(super) struct Progress {
     /// Whether storing this state has failed.
     #[serde(skip)]
     pub(super) is_unsaved: bool,
+    /// Whether this attempt has abandoned an order whose certificate the CA may have issued.
+    #[serde(skip)]
+    pub(super) has_discarded_certificate: bool,
 }
 
 impl Progress {
@@ -107,7 +110,13 @@ impl Progress {
         (self.request, self.is_forced) = (Some(request), true);
     }
 
+    /// Whether no order is requested, under way or failing.
+    pub(super) fn is_settled(&self) -> bool {
+        self.order.is_none() && self.failures == 0 && !self.is_forced
+    }
+
     pub(super) fn abandon_order(&mut self) {
+        self.has_discarded_certificate |= self.is_finalized;
         (self.order, self.is_finalized, self.stalls) = (None, false, 0);
         self.omission = None;
     }

@@ -48,9 +48,18 @@ impl Storage {
     ) -> Result<(), AcmeError> {
         match self {
             Self::Files(files) => adoption::replace(files, &parse_chain(&certificates)?, protected),
-            Self::Cluster(claim) => claim.change(|chain, renewal| {
-                (*chain, renewal.is_forced, renewal.failure) = (certificates, false, None);
-            }),
+            Self::Cluster(claim) => claim.install(certificates, None),
+        }
+    }
+
+    /// Like [`Self::install`], for a post-quantum certificate. It stands in for no other one.
+    pub(super) fn install_post_quantum(&self, chain: &Chain) -> Result<(), AcmeError> {
+        match self {
+            Self::Files(files) => files.install(&chain.to_pem()),
+            Self::Cluster(claim) => claim.install(
+                chain.certificates().iter().map(|der| der.to_vec()).collect(),
+                chain.properties().map(<[u8]>::to_vec),
+            ),
         }
     }
 
@@ -72,7 +81,7 @@ impl Storage {
             Self::Cluster(claim) => {
                 // The object has attributes for these.
                 let progress = Progress { failure: None, is_forced: false, ..progress.clone() };
-                claim.change(|_, renewal| renewal.progress = progress.bytes())
+                claim.change(|renewal| renewal.progress = progress.bytes())
             }
         }
     }

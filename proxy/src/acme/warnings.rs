@@ -1,10 +1,10 @@
 //! The state of ACME, as `hsm-proxy check` and `hsm-proxy certificates` report it.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-use hsm_certs::StoredSite;
+use hsm_certs::{CertificateKind, StoredSite};
 use keycore_wire::{ListObjects, MAX_PAGE, ObjectFilter};
 use rustix::fs::{Access, access};
 use serde::Serialize;
@@ -12,6 +12,7 @@ use time::OffsetDateTime;
 
 use super::account_key::{AccountKey, KeyKind};
 use super::block_on;
+use super::cluster::ClusterHosts;
 use super::directory::Directory;
 use super::error::AcmeError;
 use super::https::HttpsClient;
@@ -171,25 +172,49 @@ fn unreachable_stream(config: &Config, site: &SiteSettings) -> Option<String> {
 
 /// Returns a warning if the last order of a site with `cert = "acme"` has failed.
 pub(crate) fn last_failure(defaults: &AcmeSettings, site: &SiteSettings) -> Option<String> {
-    Some(failure_warning(site.name(), &failure_of(stored_progress(defaults, site)?)?))
+    Some(failure_warning(
+        site.name(),
+        &failure_of(stored_progress(defaults, site, CertificateKind::Classical)?)?,
+    ))
 }
 
 /// Returns a finding for each site with `cert = "acme"` whose last order has failed. Blocks.
 pub(crate) fn failed_orders(config: &Config) -> Vec<Finding> {
     let sites = config.acme_sites();
     let failed = sites.iter().filter_map(|site| {
-        let reason = failure_of(stored_progress(&config.acme, site)?)?;
+        let reason = failure_of(stored_progress(&config.acme, site, CertificateKind::Classical)?)?;
         let file = config.acme.certificate_file(site);
         let chain = file_io::call(&file, |path| Ok(Chain::load(path).ok())).ok().flatten();
         let missing = missing_names(chain.as_ref(), &site.host);
         Some(failed_order_finding(site.name(), &reason, &missing))
     });
-    failed.collect()
+    let ordering = sites.iter().filter(|site| config.post_quantum_file(site).is_some());
+    let post_quantum = ordering.filter_map(|site| {
+        let kind = CertificateKind::PostQuantum;
+        let reason = failure_of(stored_progress(&config.acme, site, kind)?)?;
+        Some(Finding::failed_order(&kind.subject(site.name()), &reason))
+    });
+    failed.chain(post_quantum).collect()
 }
 
-fn stored_progress(defaults: &AcmeSettings, site: &SiteSettings) -> Option<Progress> {
-    let order_params = OrderParams::new(&site.acme.apply(defaults), &site.host);
-    let files = SiteFiles { certificate: defaults.certificate_file(site) };
+fn certificate_file(
+    defaults: &AcmeSettings,
+    site: &SiteSettings,
+    kind: CertificateKind,
+) -> PathBuf {
+    match kind {
+        CertificateKind::Classical => defaults.certificate_file(site),
+        CertificateKind::PostQuantum => defaults.post_quantum_file(site),
+    }
+}
+
+fn stored_progress(
+    defaults: &AcmeSettings,
+    site: &SiteSettings,
+    kind: CertificateKind,
+) -> Option<Progress> {
+    let order_params = OrderParams::new(&site.acme.apply(defaults).for_kind(kind), &site.host);
+    let files = SiteFiles { certificate: certificate_file(defaults, site, kind) };
     let stored = file_io::call(&defaults.state_dir, move |_| Ok(files.read())).ok()?;
     Some(stored.for_order(&order_params))
 }
@@ -199,9 +224,13 @@ fn failure_of(Progress { failure, failures, .. }: Progress) -> Option<String> {
 }
 
 /// Describes the next order of a site with `cert = "acme"`. Blocks.
-pub(crate) fn site_renewal(defaults: &AcmeSettings, site: &SiteSettings) -> Renewal {
-    let progress = stored_progress(defaults, site).unwrap_or_default();
-    let file = defaults.certificate_file(site);
+pub(crate) fn site_renewal(
+    defaults: &AcmeSettings,
+    site: &SiteSettings,
+    kind: CertificateKind,
+) -> Renewal {
+    let progress = stored_progress(defaults, site, kind).unwrap_or_default();
+    let file = certificate_file(defaults, site, kind);
     let chain = Chain::load(&file).ok().filter(|_| !is_revoked(&file));
     let is_current = |chain: &Chain| site.host.iter().all(|it| chain.covers(&it.to_certified()));
     let chain = chain.filter(|chain| is_current(chain) && !progress.is_forced);
@@ -212,9 +241,15 @@ pub(crate) fn site_renewal(defaults: &AcmeSettings, site: &SiteSettings) -> Rene
 pub(crate) fn cluster_warnings(config: &Config, keys: &dyn KeySource) -> Vec<String> {
     let is_used = config.sites.iter().any(|site| site.cert.is_ordered_in_cluster());
     let Some(objects) = keys.objects().filter(|_| is_used) else { return Vec::new() };
-    let warning =
-        |site: StoredSite| Some(failure_warning(site.name.as_str(), &site.renewal?.failure?));
-    match stored_sites(&*objects) {
+    let post_quantum = ClusterHosts::from_config(config).with_post_quantum(&config.acme);
+    let warning = |site: StoredSite| {
+        let name = site.name.as_str();
+        if site.kind == CertificateKind::PostQuantum {
+            post_quantum.find(name)?;
+        }
+        Some(failure_warning(&site.kind.subject(name), &site.renewal?.failure?))
+    };
+    match stored_certificates(&*objects) {
         Ok(sites) => sites.into_iter().filter_map(warning).take(MAX_FAILURES).collect(),
         Err(error) => vec![format!("the cluster's sites were not checked: {error}")],
     }
@@ -232,12 +267,20 @@ pub(crate) fn cluster_sites(config: &Config, keys: &dyn KeySource) -> Vec<Stored
 
 /// Returns the sites among the first [`MAX_PAGES`] pages of the cluster's objects. Blocks.
 pub(super) fn stored_sites(objects: &dyn SharedObjects) -> Result<Vec<StoredSite>, AcmeError> {
+    let mut sites = stored_certificates(objects)?;
+    sites.retain(|site| site.kind == CertificateKind::Classical);
+    Ok(sites)
+}
+
+/// Like [`stored_sites`], with the post-quantum certificates.
+fn stored_certificates(objects: &dyn SharedObjects) -> Result<Vec<StoredSite>, AcmeError> {
     let mut sites = Vec::new();
     let mut request = ListObjects { which: ObjectFilter::All, after: None, limit: MAX_PAGE };
     for _ in 0..MAX_PAGES {
         let page = objects.list(&request)?;
         request.after = page.objects.last().map(|last| last.id);
-        sites.extend(page.objects.iter().filter_map(|it| StoredSite::from_content(&it.content)));
+        let contents = page.objects.iter().map(|it| &it.content);
+        sites.extend(contents.filter_map(StoredSite::from_any_content));
         if !page.more {
             break;
         }
@@ -263,11 +306,14 @@ fn unmet_requirements(
              and a key from the CA"
         ));
     }
-    let sites = sites_of(config, settings);
-    let profiles: BTreeSet<_> =
-        sites.filter_map(|site| site.acme.apply(&config.acme).profile).collect();
-    let errors = profiles.iter().filter_map(|profile| directory.check_profile(profile).err());
-    warnings.extend(errors.map(|error| error.to_string()));
+    let mut errors = BTreeSet::new();
+    for site in sites_of(config, settings) {
+        for kind in [CertificateKind::Classical, CertificateKind::PostQuantum] {
+            let checked = directory.check_profile(&site.acme.apply(&config.acme).for_kind(kind));
+            errors.extend(checked.err().map(|error| error.to_string()));
+        }
+    }
+    warnings.extend(errors);
     warnings
 }
 

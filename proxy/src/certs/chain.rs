@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use hsm_certs::StoredSite;
 pub(crate) use hsm_proxy_config::trust::{abbreviate_names, pinned::parse};
 use keycore_files::{
     FileFormat, Kind, MAX_CERTIFICATE_FILE, PemBlock, PemError, pem_blocks, pem_of_kind,
@@ -16,9 +17,13 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::X509Certificate;
 
 use crate::certs::health::{Defects, Dependency, Validity, is_issued_by};
+use crate::certs::trust_anchor::{Audience, dotted_id};
 use crate::config::HostPattern;
 use crate::file_io;
 use crate::signing::keys::spki_sha256;
+
+/// The PEM label of a `CertificatePropertyList`, which precedes its chain.
+const PROPERTIES_LABEL: &str = "CERTIFICATE PROPERTIES";
 
 /// A certificate chain from a PEM file, leaf first.
 #[derive(Debug, Clone)]
@@ -30,6 +35,9 @@ pub struct Chain {
     names: Vec<Box<str>>,
     expiring_issuers: Vec<Dependency>,
     pub(crate) defects: Defects,
+    /// The `CertificatePropertyList` that came with it.
+    properties: Option<Vec<u8>>,
+    pub(crate) audience: Audience,
 }
 
 /// A file that holds no usable certificate chain.
@@ -103,7 +111,8 @@ impl Chain {
 
     /// Parses the content of the file at `path`.
     pub(crate) fn from_pem(pem: &[u8], path: &Path) -> Result<Self, ChainError> {
-        let mut chain = Self::from_der(parse_pem(pem, path)?, path)?;
+        let (certificates, properties) = parse_pem(pem, path)?;
+        let mut chain = Self::with_properties(certificates, properties, path)?;
         chain.defects.is_issuer_trusted |= chain.defects.wrong_issuer.is_some()
             && parse(chain.leaf()).is_ok_and(|leaf| is_issued_by_own_root(&leaf, path));
         Ok(chain)
@@ -112,6 +121,15 @@ impl Chain {
     /// Parses a non-empty list of certificates. `path` is used in error messages.
     pub(crate) fn from_der(
         certificates: Vec<CertificateDer<'static>>,
+        path: &Path,
+    ) -> Result<Self, ChainError> {
+        Self::with_properties(certificates, None, path)
+    }
+
+    /// Like [`Self::from_der`], with the chain's `CertificatePropertyList`.
+    pub(crate) fn with_properties(
+        certificates: Vec<CertificateDer<'static>>,
+        properties: Option<Vec<u8>>,
         path: &Path,
     ) -> Result<Self, ChainError> {
         let malformed = |index: usize, reason: String| ChainError::Malformed {
@@ -132,7 +150,38 @@ impl Chain {
         let names = names(&parsed);
         let expiring_issuers = expiring_issuers(&parsed, &issuers);
         let defects = Defects::new(&parsed, &issuers);
-        Ok(Self { spki, not_before, not_after, names, expiring_issuers, defects, certificates })
+        let audience = Audience::new(&parsed, &issuers, properties.as_deref());
+        Ok(Self {
+            certificates,
+            spki,
+            not_before,
+            not_after,
+            names,
+            expiring_issuers,
+            defects,
+            properties,
+            audience,
+        })
+    }
+
+    /// Returns the chain of a site of the cluster; `None` if it has none, or a damaged one.
+    pub(crate) fn from_stored(site: &StoredSite) -> Option<Self> {
+        if site.chain.is_empty() {
+            return None;
+        }
+        let certificates = site.chain.iter().cloned().map(Into::into).collect();
+        Self::with_properties(certificates, site.properties.clone(), Path::new("")).ok()
+    }
+
+    pub(crate) fn properties(&self) -> Option<&[u8]> {
+        self.properties.as_deref()
+    }
+
+    /// Returns the content of a file from which this chain would be loaded.
+    pub(crate) fn to_pem(&self) -> String {
+        let properties = self.properties.iter().map(|it| hsm_certs::to_pem(PROPERTIES_LABEL, it));
+        let certificates = self.certificates.iter().map(|it| hsm_certs::to_pem("CERTIFICATE", it));
+        properties.chain(certificates).collect()
     }
 
     /// The certificates, in the file's order.
@@ -227,12 +276,16 @@ fn expiring_issuers(
     dependencies.collect()
 }
 
-/// Extracts the certificates from a PEM file. The result is never empty.
+/// Extracts the certificates from a PEM file, and their properties. There is at least one
+/// certificate. If the file lists several chains, each with its properties, the first is used.
 ///
 /// # Errors
 ///
 /// [`ChainError`], including when the file contains a private key in any format.
-fn parse_pem(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, ChainError> {
+fn parse_pem(
+    pem: &[u8],
+    path: &Path,
+) -> Result<(Vec<CertificateDer<'static>>, Option<Vec<u8>>), ChainError> {
     let to_error = |source: PemError| match &source {
         PemError::Foreign { found: FileFormat::Empty, .. } => {
             ChainError::Empty { path: path.to_owned() }
@@ -242,21 +295,28 @@ fn parse_pem(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, Ch
         _ if source.is_private_key() => ChainError::PrivateKey { path: path.to_owned() },
         _ => ChainError::NotPem { path: path.to_owned(), source },
     };
-    let blocks = pem_blocks(pem).map_err(to_error)?;
+    let mut blocks = pem_blocks(pem).map_err(to_error)?;
     if blocks.iter().any(|block| block.kind() == Kind::PrivateKey) {
         return Err(ChainError::PrivateKey { path: path.to_owned() });
+    }
+    let mut properties = None;
+    if let Some(first) = blocks.first().filter(|block| block.label() == PROPERTIES_LABEL) {
+        // Empty properties count as damaged, which does not affect a classical chain.
+        properties = Some(first.der().map(|bytes| bytes.to_vec()).unwrap_or_default());
+        if let Some(next) = blocks[1..].iter().position(|block| block.label() == PROPERTIES_LABEL) {
+            blocks.truncate(1 + next);
+        }
     }
     let certificates =
         blocks.iter().filter(|block| block.kind() == Kind::Certificate).map(PemBlock::der);
     let certificates: Result<Vec<_>, _> =
         certificates.map(|der| der.map(|der| CertificateDer::from(der.to_vec()))).collect();
-    match certificates {
-        Ok(certificates) if certificates.is_empty() => match pem_of_kind(pem, Kind::Certificate) {
-            Err(source) => Err(to_error(source)),
-            Ok(_) => Ok(certificates),
-        },
-        certificates => certificates.map_err(to_error),
+    let certificates = certificates.map_err(to_error)?;
+    if certificates.is_empty() {
+        pem_of_kind(pem, Kind::Certificate).map_err(to_error)?;
+        return Err(ChainError::Empty { path: path.to_owned() });
     }
+    Ok((certificates, properties))
 }
 
 /// Returns advice if a `cert` that can't be read looks like a keyword of another program.
@@ -297,12 +357,15 @@ pub(crate) fn is_issued_by_own_root(leaf: &X509Certificate<'_>, file: &Path) -> 
 pub(crate) fn own_roots(file: &Path) -> Vec<CertificateDer<'static>> {
     let path = file.with_file_name("ca.pem");
     let pem = file_io::call(&path, |path| keycore_files::read_secret(path, MAX_CERTIFICATE_FILE));
-    pem.ok().and_then(|pem| parse_pem(&pem, &path).ok()).unwrap_or_default()
+    pem.ok().and_then(|pem| parse_pem(&pem, &path).ok()).unwrap_or_default().0
 }
 
 /// Returns the organization and the common name of the issuer, like "Let's Encrypt E6".
 pub(crate) fn issuer_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let leaf = parse(certificate).ok()?;
+    if let Some(id) = dotted_id(leaf.issuer()) {
+        return Some(format!("trust anchor {id}"));
+    }
     let parts = leaf.issuer().iter_organization().chain(leaf.issuer().iter_common_name());
     let parts: Vec<_> = parts.filter_map(|part| part.as_str().ok()).collect();
     Some(if parts.is_empty() { leaf.issuer().to_string() } else { parts.join(" ") })

@@ -16,6 +16,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
+use hsm_certs::CertificateKind;
 use keycore_sync::lock;
 use lru::LruCache;
 use rustls::sign::CertifiedKey;
@@ -34,7 +35,7 @@ use crate::throttle::SharedBucket;
 use crate::throttle::Throttle;
 pub(crate) use absent::empty_directory;
 use cluster::Cluster;
-pub(crate) use survey::Survey;
+pub(crate) use survey::{PostQuantumSurvey, Survey};
 
 /// Finds the certificate of a name.
 pub(crate) trait CertificateLookup: Send + Sync + fmt::Debug {
@@ -157,8 +158,18 @@ impl CertificateDirectory {
         keys: Arc<dyn KeySource>,
         lookups: Arc<Lookups>,
     ) -> Arc<Self> {
+        Self::with_kind(CertificateKind::Classical, objects, keys, lookups)
+    }
+
+    fn with_kind(
+        kind: CertificateKind,
+        objects: Arc<dyn SharedObjects>,
+        keys: Arc<dyn KeySource>,
+        lookups: Arc<Lookups>,
+    ) -> Arc<Self> {
         Arc::new_cyclic(|this| {
-            Self::new(Source::Cluster(Cluster::new(objects, Weak::clone(this))), keys, lookups)
+            let cluster = Cluster::new(kind, objects, Weak::clone(this));
+            Self::new(Source::Cluster(cluster), keys, lookups)
         })
     }
 
@@ -241,6 +252,23 @@ impl CertificateDirectory {
             Some(wildcard) => self.find_exact(&wildcard).await,
             None => Ok(None),
         }
+    }
+
+    /// Returns the post-quantum certificate of the cluster's site that `name` was just found in.
+    /// Any failure only leaves the client with the classical certificate.
+    pub(crate) async fn find_post_quantum(&self, name: &str) -> Option<Arc<LoadedCertificate>> {
+        let Source::Cluster(cluster) = &self.source else { return None };
+        let mut host = exact_name(name)?;
+        if !self.shard(&host).cached.contains(&host) {
+            host = wildcard_for(&host)?;
+        }
+        if !self.shard(&host).cached.contains(&host) {
+            return None;
+        }
+        let found = cluster.post_quantum(&self.keys).find_exact(&host).await.ok()??;
+        let lacks_key =
+            self.survey().is_some_and(|it| it.post_quantum.missing_keys.contains(&found.key));
+        (!lacks_key).then_some(found)
     }
 
     /// Returns the cached certificate of a name or of its wildcard, even if it is due for a

@@ -14,6 +14,7 @@ use time::OffsetDateTime;
 use crate::certs::chain::{Chain, ChainError, abbreviate_names, parse};
 use crate::certs::health::{Defects, Dependency, KeyState, KnownKeys, Problem, Validity};
 use crate::certs::retained::RetainedChain;
+use crate::certs::trust_anchor::Audience;
 use crate::config::HostPattern;
 use crate::file_loader::FileLoader;
 use crate::signing::engine_keys::algorithm;
@@ -34,6 +35,7 @@ pub(crate) struct LoadedCertificate {
     pub(crate) validity: Validity,
     pub(super) expiring_issuers: Box<[Dependency]>,
     pub(crate) defects: Defects,
+    pub(crate) audience: Audience,
     /// The certificate's names. Empty for a certificate from a directory, which is only used for
     /// the name that it was looked up for.
     pub(crate) names: Box<[Box<str>]>,
@@ -114,6 +116,7 @@ impl CertificateFiles {
     ) -> Result<Arc<LoadedCertificate>, CertificateError> {
         let chain = Chain::from_pem(pem.as_bytes(), path)?;
         let known = self.by_file.get(path).or_else(|| previous?.by_file.get(path));
+        let known = known.filter(|it| it.audience == chain.audience);
         let certificate = match known.filter(|it| it.certified_key.cert == chain.certificates()) {
             Some(unchanged) => Arc::clone(unchanged),
             None => Arc::new(LoadedCertificate::new(&chain, None, keys)?),
@@ -287,6 +290,7 @@ impl LoadedCertificate {
             validity: chain.validity(),
             expiring_issuers: chain.expiring_issuers().into(),
             defects: chain.defects.clone(),
+            audience: chain.audience.clone(),
             names: chain.names().into(),
             key: chain.spki_sha256(),
             algorithm: algorithm::from_spki(chain.spki()).ok(),

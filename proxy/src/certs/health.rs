@@ -81,6 +81,10 @@ pub(crate) enum Problem {
     EmptyRoot(Arc<str>),
     /// An OCSP response is configured or required, but not stapled.
     NotStapled(Arc<str>),
+    /// A negotiated certificate has this problem. Its clients can get the site's usual one.
+    Negotiated(Arc<str>),
+    /// The same, if its key can't sign.
+    NegotiatedKey(Arc<str>),
 }
 
 /// A certificate's validity period.
@@ -91,6 +95,14 @@ pub(crate) struct Validity {
 }
 
 impl Problem {
+    /// Turns the problem of a negotiated certificate into a warning.
+    pub(crate) fn of_negotiated(self) -> Self {
+        match self {
+            Self::Key(reason) => Self::NegotiatedKey(reason),
+            other => Self::Negotiated(other.to_string().into()),
+        }
+    }
+
     /// Whether clients are refused, or get an older certificate than the one in the file. Otherwise
     /// it is a warning.
     pub(crate) fn is_error(&self) -> bool {
@@ -148,6 +160,8 @@ impl Problem {
             | Self::EmptyDirectory(_)
             | Self::EmptyRoot(_)
             | Self::NotStapled(_)
+            | Self::Negotiated(_)
+            | Self::NegotiatedKey(_)
             | Self::DependencyExpires(_) => 0,
         }
     }
@@ -171,6 +185,7 @@ impl Problem {
             Self::Pending(_) | Self::Absent(_) | Self::EmptyDirectory(_) => Kind::NoCertificate,
             Self::KeyType(_) => Kind::KeyType,
             Self::NotStapled(_) => Kind::NotStapled,
+            Self::Negotiated(_) | Self::NegotiatedKey(_) => Kind::PostQuantum,
             Self::Stale { .. } => Kind::Stale,
             Self::File(file) if file.effect == Effect::Substituted => Kind::StaleFile,
             Self::File(_)
@@ -196,6 +211,7 @@ impl Problem {
             | Self::NoRevocationList(text)
             | Self::ClientsRefused(text)
             | Self::Absent(text)
+            | Self::Negotiated(text)
             | Self::UpperCaExpires(text)
             | Self::DependencyExpires(text)
             | Self::File(FileProblem { reason: text, .. }) => (self.kind(), Arc::clone(text)),
@@ -222,6 +238,9 @@ impl fmt::Display for Problem {
             | Self::UpperCaExpires(reason)
             | Self::DependencyExpired(reason)
             | Self::DependencyExpires(reason) => f.write_str(reason),
+            Self::Negotiated(reason) | Self::NegotiatedKey(reason) => {
+                write!(f, "the post-quantum certificate: {reason}")
+            }
             Self::File(problem) => write!(f, "{problem}"),
             Self::KeyType(algorithm) => {
                 write!(f, "browsers such as Chromium don't support the key type {algorithm}")

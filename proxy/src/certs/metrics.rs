@@ -36,6 +36,13 @@ impl Collector for Health {
         for (site, problem) in unique {
             problems.series(&[("site", site), ("problem", problem)], 1);
         }
+        let mut expiries = page.gauge(
+            "hsm_proxy_post_quantum_expiry_timestamp_seconds",
+            "Like hsm_proxy_certificate_expiry_timestamp_seconds, for post-quantum certificates.",
+        );
+        for Expiry { site, not_after } in &self.earliest_post_quantum {
+            expiries.series(&[("site", site)], not_after.unix_timestamp());
+        }
         let mut sites =
             page.gauge("hsm_proxy_cluster_sites", "Sites stored in the cluster, by state.");
         for (state, count) in self.cluster.iter().flat_map(|survey| &survey.states) {

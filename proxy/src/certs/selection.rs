@@ -13,6 +13,7 @@ use rustls::sign::CertifiedKey;
 use crate::certs::directory::CertificateLookup;
 use crate::certs::interim::InterimCertificate;
 use crate::certs::ml_dsa::{MlDsaChain, ca_schemes};
+use crate::certs::negotiated::Negotiated;
 use crate::config::HostPattern;
 use crate::signing::in_progress;
 
@@ -23,6 +24,7 @@ pub(crate) struct Certificates {
     served: Box<[Served]>,
     /// Set if the site has a separate certificate for each name.
     lookup: Option<Arc<dyn CertificateLookup>>,
+    negotiated: Option<Arc<Negotiated>>,
     prefers_ml_dsa: bool,
     /// The hosts that get another certificate than `served`.
     interim: Box<[(HostPattern, Arc<CertifiedKey>)]>,
@@ -87,7 +89,13 @@ impl Certificates {
 
     /// An empty set, for a site whose first certificate is still being ordered.
     pub(crate) fn pending() -> Self {
-        Self { served: Box::new([]), lookup: None, prefers_ml_dsa: false, interim: Box::new([]) }
+        Self {
+            served: Box::new([]),
+            lookup: None,
+            negotiated: None,
+            prefers_ml_dsa: false,
+            interim: Box::new([]),
+        }
     }
 
     /// A separate certificate for each name, found by `lookup`.
@@ -103,6 +111,15 @@ impl Certificates {
     /// Returns the per-name lookup; `None` if all names share the same certificates.
     pub(crate) fn lookup(&self) -> Option<&dyn CertificateLookup> {
         self.lookup.as_deref()
+    }
+
+    pub(crate) fn with_negotiated(self, negotiated: Negotiated) -> Self {
+        Self { negotiated: Some(Arc::new(negotiated)), ..self }
+    }
+
+    /// Returns the certificates for the clients that name their trust anchors.
+    pub(crate) fn negotiated(&self) -> Option<&Negotiated> {
+        self.negotiated.as_deref()
     }
 
     /// Whether the site has no certificate yet.

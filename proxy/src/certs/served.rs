@@ -25,6 +25,10 @@ pub(crate) struct SiteCertificates {
     /// Whether the clients may be browsers.
     pub(crate) is_for_https: bool,
     pub(crate) served: Vec<ServedCertificate>,
+    /// The certificates that only clients with their trust anchor get.
+    pub(crate) negotiated: Vec<ServedCertificate>,
+    /// Why the post-quantum certificate from ACME can't be loaded.
+    pub(crate) unreadable_post_quantum: Option<Problem>,
     /// The certificates of the hosts that `served` does not serve.
     pub(crate) interim: Vec<InterimCertificate>,
     /// Why there is no certificate yet, if it is obtained through ACME.
@@ -76,6 +80,8 @@ impl SiteCertificates {
             side,
             is_for_https: false,
             served: Vec::new(),
+            negotiated: Vec::new(),
+            unreadable_post_quantum: None,
             interim,
             pending: None,
             file_problems: Vec::new(),
@@ -117,7 +123,17 @@ impl SiteCertificates {
             .flat_map(move |it| it.certificate.all_problems(self.side, keys, now));
         let algorithms = self.served.iter().filter_map(|it| it.certificate.algorithm);
         let key_type = key_type_problem(algorithms).filter(|_| self.is_for_https);
-        own.chain(interim).chain(self.pending.clone()).chain(files).chain(key_type)
+        let negotiated = self.negotiated.iter().flat_map(move |it| {
+            let anchor = it.certificate.audience.anchor().err();
+            let anchor = anchor.map(|error| Problem::Negotiated(error.to_string().into()));
+            problems_of(it).into_iter().map(Problem::of_negotiated).chain(anchor)
+        });
+        let negotiated = negotiated.chain(self.unreadable_post_quantum.clone());
+        own.chain(interim)
+            .chain(self.pending.clone())
+            .chain(files)
+            .chain(key_type)
+            .chain(negotiated)
     }
 
     /// Passes the health of each certificate to the site's `selection`, so that clients get one
@@ -154,6 +170,14 @@ impl SiteCertificates {
         rejected.map(|candidate| &candidate.certificate).chain(self.in_use().map(|it| it.1))
     }
 
+    /// Like [`Self::all`], for the negotiated certificates.
+    pub(crate) fn all_negotiated(&self) -> impl Iterator<Item = &Arc<LoadedCertificate>> {
+        self.negotiated.iter().flat_map(|it| {
+            let rejected = it.rejected.as_ref().and_then(|it| it.candidate.as_ref());
+            [&it.certificate].into_iter().chain(rejected.map(|it| &it.certificate))
+        })
+    }
+
     /// Returns the certificates that are served although no configured file has them.
     pub(crate) fn retained(&self) -> impl Iterator<Item = RetainedChain> {
         let retained = self.served.iter().filter(|served| served.rejected.is_some());
@@ -174,7 +198,7 @@ impl SiteCertificates {
         if !self.served.is_empty() && self.interim.iter().any(has_expired) {
             return true;
         }
-        self.served.iter().any(|served| {
+        self.served.iter().chain(&self.negotiated).any(|served| {
             let rejected = served.rejected.as_ref();
             let Some(mut new) = rejected.and_then(|it| it.candidate.clone()) else { return false };
             let judge = Judge { history, keys, file: Some(&served.path), now };
@@ -191,7 +215,7 @@ impl SiteCertificates {
         index: usize,
         files: &[PathBuf],
     ) -> Option<&ServedCertificate> {
-        let same = self.served.iter().find(|served| served.path == files[index]);
+        let same = self.served.iter().chain(&self.negotiated).find(|it| it.path == files[index]);
         let replaced = self.served.get(index).filter(|served| !files.contains(&served.path));
         same.or(replaced)
     }

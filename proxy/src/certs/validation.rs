@@ -21,6 +21,7 @@ use crate::certs::chain::{own_roots, parse};
 use crate::certs::health::{is_issued_by, is_public, linked, missing_issuer};
 use crate::certs::history::ChangeId;
 use crate::certs::system_roots;
+use crate::certs::trust_anchor::has_merkle_proof;
 use crate::signing::Side;
 
 /// The content of a `SubjectPublicKeyInfo` that stands for an unknown key, and its algorithm.
@@ -38,7 +39,7 @@ pub(crate) enum Verdict {
         reason: String,
         change: ChangeId,
     },
-    /// The previous chain is not valid either.
+    /// The previous chain is not valid either, or only clients can verify the new one.
     Unknown,
 }
 
@@ -52,6 +53,9 @@ pub(crate) fn judge(
     now: OffsetDateTime,
 ) -> Verdict {
     let [new, old] = [new, old].map(parse_all);
+    if new.iter().any(has_merkle_proof) {
+        return Verdict::Unknown;
+    }
     system_roots::refresh();
     let system =
         Vec::from_iter(new.iter().chain(&old).flat_map(|it| system_roots::named(it.issuer())));

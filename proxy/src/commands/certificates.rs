@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use hsm_certs::StoredSite;
+use hsm_certs::{CertificateKind, StoredSite};
 use keycore_wire::{ObjectFilter, SpkiSha256};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -175,7 +175,7 @@ impl Listing {
         site: &SiteSettings,
         certificates: &SiteCertificates,
     ) {
-        let renewal = acme::site_renewal(&config.acme, site);
+        let renewal = acme::site_renewal(&config.acme, site, CertificateKind::Classical);
         let before = self.rows.len();
         for (path, _) in certificates.in_use() {
             self.add_served(site.name(), path, Some(certificates), &renewal);
@@ -186,6 +186,14 @@ impl Listing {
                     self.errors.push(format!("{}: {error}", site.name()));
                 }
                 _ => self.add(site.name(), None, None, &renewal),
+            }
+        }
+        if config.post_quantum_file(site).is_some() {
+            let kind = CertificateKind::PostQuantum;
+            let renewal = acme::site_renewal(&config.acme, site, kind);
+            match certificates.negotiated.first() {
+                Some(served) => self.add_file(&kind.subject(site.name()), &served.path, &renewal),
+                None => self.add(&kind.subject(site.name()), None, None, &renewal),
             }
         }
     }
@@ -217,12 +225,10 @@ impl Listing {
     fn add_cluster(&mut self, keys: &EngineKeys) {
         let Some(objects) = keys.objects() else { return };
         let listed = objects.each_page(&ObjectFilter::All, &mut |page| {
-            for site in page.objects.iter().filter_map(|it| StoredSite::from_content(&it.content)) {
-                let name = site.name.as_str();
-                let chain = Some(site.chain).filter(|it| !it.is_empty()).and_then(|chain| {
-                    let certificates = chain.into_iter().map(Into::into).collect();
-                    Chain::from_der(certificates, Path::new(name)).ok()
-                });
+            let contents = page.objects.iter().map(|it| &it.content);
+            for site in contents.filter_map(StoredSite::from_any_content) {
+                let name = &site.kind.subject(site.name.as_str());
+                let chain = Chain::from_stored(&site);
                 let renewal = site
                     .renewal
                     .map(|it| Renewal::new(chain.as_ref().filter(|_| !it.is_forced), it.failure));
@@ -245,7 +251,8 @@ impl Listing {
         certificates: Option<&SiteCertificates>,
         renewal: &Renewal,
     ) {
-        let mut served = certificates.into_iter().flat_map(|it| &it.served);
+        let mut served =
+            certificates.into_iter().flat_map(|it| it.served.iter().chain(&it.negotiated));
         match served.find(|it| it.path == path).and_then(ServedCertificate::retained_chain) {
             Some((chain, problem)) => self.add_retained(site, path, &chain, problem, renewal),
             None => self.add_file(site, path, renewal),

@@ -7,6 +7,7 @@ mod devices;
 mod directory;
 mod environment;
 mod expiry;
+mod negotiated;
 mod old_keys;
 mod outcome;
 mod ports;
@@ -141,8 +142,10 @@ fn sections(config: &Config, keys: &EngineKeys, now: OffsetDateTime) -> Vec<Sect
         files.map(move |path| (site, path))
     });
     let acme = &AcmeSites::new(config, keys);
+    let certificates = certificates.filter(|(site, path)| !negotiated::has(acme, site, path));
     let sites =
         certificates.map(|(site, path)| check_certificate(config, site, &path, acme, keys, now));
+    let negotiated = config.sites.iter().flat_map(|site| negotiated::check(site, acme, keys, now));
     let directories = config.sites.iter().filter_map(|site| Some((site, site.cert.directory()?)));
     let directories =
         directories.flat_map(|(site, path)| directory::check(config, site, path, keys, now));
@@ -161,6 +164,7 @@ fn sections(config: &Config, keys: &EngineKeys, now: OffsetDateTime) -> Vec<Sect
         report
     });
     sites
+        .chain(negotiated)
         .chain(directories)
         .chain(plain)
         .chain(client_certs)

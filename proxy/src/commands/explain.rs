@@ -1,5 +1,6 @@
 //! `hsm-proxy explain`: shows what the proxy would do with a request.
 
+mod certificates;
 mod report;
 
 use std::collections::HashSet;
@@ -332,6 +333,11 @@ impl Explainer {
         {
             report.add("warning", reason);
             report.set_answer("none: the handshake fails");
+        }
+        if has_tls {
+            for line in certificates::describe(&self.config, settings) {
+                report.add("cert", line);
+            }
         }
         self.add_problems(&mut report, site);
         let is_plain = !has_tls && site.plain.applies_to(&connection);

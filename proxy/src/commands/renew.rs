@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use hsm_certs::AlternativeName;
 
 use super::service::Service;
-use crate::acme::{Rehearsal, RenewError, Request, ordering_site};
+use crate::acme::{Rehearsal, RenewError, Request, ordering_site, request_post_quantum};
 use crate::config::{AcmeUrl, Config};
 use crate::process::control::Store;
 use crate::process::reload::serves_certificate;
@@ -99,7 +99,13 @@ fn renew(config: &Config, host: &str) -> Result<String, Box<dyn std::error::Erro
             std::thread::sleep(POLL_INTERVAL);
         }
     }
-    Ok(format!("renewed until {not_after}"))
+    match request_post_quantum(config, host, &request) {
+        Ok(false) => Ok(format!("renewed until {not_after}")),
+        Ok(true) => Ok(format!("renewed until {not_after}; its post-quantum order follows")),
+        Err(error) => {
+            Err(format!("renewed, but its post-quantum order was not requested: {error}").into())
+        }
+    }
 }
 
 fn rehearse(

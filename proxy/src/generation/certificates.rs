@@ -17,9 +17,11 @@ use crate::certs::files::{CertificateError, CertificateFiles, LoadedCertificate,
 use crate::certs::health::{KeyState, Problem, uncovered_site_hosts};
 use crate::certs::history::{History, host_entry};
 use crate::certs::interim::{CertificateIndex, InterimCertificate};
+use crate::certs::negotiated::Negotiated;
 use crate::certs::replacement::{Decision, Judge};
 use crate::certs::selection::{Certificates, NeverChosen};
 use crate::certs::served::{Candidate, RejectedReplacement, ServedCertificate, SiteCertificates};
+use crate::certs::trust_anchor::Audience;
 use crate::certs::{cnsa2, ocsp};
 use crate::config::{Config, Document, HostPattern, SiteSettings};
 use crate::file_loader::{Effect, FileLoader, Unusable};
@@ -210,6 +212,45 @@ impl<'a> CertificateLoader<'a> {
         config: &Config,
         settings: &SiteSettings,
     ) -> Result<Certificates, StartError> {
+        let certificates = self.load_source(config, settings)?;
+        if let Some(path) = config.post_quantum_file(settings) {
+            self.load_post_quantum(&path, settings);
+        }
+        let own = self.sites.get(settings.name()).map(|it| it.negotiated.clone());
+        let mut negotiated = Negotiated {
+            own: own.unwrap_or_default(),
+            cluster: None,
+            keys: Arc::clone(&self.resources.known_keys),
+        };
+        if config.has_post_quantum_in_cluster(settings) {
+            negotiated.cluster = Some(self.directory(None, settings)?);
+        } else if negotiated.own.is_empty() {
+            return Ok(certificates);
+        }
+        Ok(certificates.with_negotiated(negotiated))
+    }
+
+    /// Loads the certificate of `acme.post-quantum-profile`. It needs no predecessor, because the
+    /// classical certificate stands in for it.
+    fn load_post_quantum(&mut self, path: &Path, settings: &SiteSettings) {
+        let old_files = self.previous.map(|previous| &previous.certificates);
+        let loaded = self.files.load(path, &*self.resources.keys, self.loader, old_files);
+        let Some(site) = self.sites.get_mut(settings.name()) else { return };
+        match loaded {
+            Ok(it) => site.negotiated.push(Candidate::new(&it, Some(settings)).serve(path, None)),
+            Err(CertificateError::Chain(ChainError::Unreadable { source, .. }))
+                if source.kind() == ErrorKind::NotFound => {}
+            Err(error) => {
+                site.unreadable_post_quantum = Some(Problem::Negotiated(error.to_string().into()));
+            }
+        }
+    }
+
+    fn load_source(
+        &mut self,
+        config: &Config,
+        settings: &SiteSettings,
+    ) -> Result<Certificates, StartError> {
         if !settings.has_tls() {
             self.sites.insert(settings.name().into(), SiteCertificates::new(Side::Server));
             return Ok(Certificates::pending());
@@ -264,6 +305,12 @@ impl<'a> CertificateLoader<'a> {
                 Ok(served) => site.served.push(served),
                 Err(error) => errors.push(error),
             }
+        }
+        // If the site lists no other kind of certificate, all clients get these.
+        let is_negotiated = |it: &ServedCertificate| it.certificate.audience != Audience::Everyone;
+        if !errors.is_empty() || !site.served.iter().all(is_negotiated) {
+            (site.negotiated, site.served) = site.served.into_iter().partition(is_negotiated);
+            files.retain(|path| site.negotiated.iter().all(|it| it.path != *path));
         }
         site.interim = self.interim(config, settings, &site.served);
         let is_covered = settings.host.iter().all(|host| site.has_interim(host));

@@ -171,9 +171,8 @@ fn check_keys(resources: &SharedResources, generation: &Generation) -> (usize, b
     let SharedResources { keys, known_keys, .. } = resources;
     let mut certificates: HashMap<SpkiSha256, (Side, &str, &LoadedCertificate)> = HashMap::new();
     for (name, site) in generation.all_certificates() {
-        certificates.extend(
-            site.all().map(|certificate| (certificate.key, (site.side, &**name, &**certificate))),
-        );
+        let all = site.all().chain(site.all_negotiated());
+        certificates.extend(all.map(|it| (it.key, (site.side, &**name, &**it))));
     }
     known_keys.retain(&certificates.keys().copied().collect::<HashSet<_>>());
     let known: Vec<_> =

@@ -26,7 +26,7 @@ tokio::task_local! {
 pub(crate) struct InProgress {
     /// The name that the client asked for, or the default site's.
     pub(crate) site: Arc<str>,
-    /// The certificate that was looked up for that name, if the site has per-name certificates.
+    /// The certificate that was negotiated, or looked up for that name.
     pub(crate) certificate: Option<Arc<CertifiedKey>>,
     /// Set if the client offers no TLS 1.3, on sites that prefer ML-DSA. rustls does not pass the
     /// version to the certificate resolver.

@@ -53,6 +53,7 @@ use super::{Tls, TransportKind, streams};
 use crate::boxed;
 use crate::capacity::Capacity;
 use crate::certs::directory::LookupError;
+use crate::certs::negotiated::Negotiated;
 use crate::certs::selection::KeyKinds;
 use crate::certs::{chain, cnsa2};
 use crate::challenges::{is_acme_validation, validated_address};
@@ -190,23 +191,27 @@ impl Handshaker {
         limits: HandshakeLimits<'_>,
     ) -> Result<Accepted<Socket>, HandshakeError> {
         let Hello { mut start, signing_failed, sni, signature } = hello;
-        let selection =
-            Selection::new(&start.client_hello(), sni.as_deref(), tls, origin, TransportKind::Tcp)
-                .await;
+        let records = start.io.take_first_bytes();
+        let selection = Selection::new(
+            (&start.client_hello(), &records),
+            sni.as_deref(),
+            tls,
+            origin,
+            TransportKind::Tcp,
+        )
+        .await;
         let selection = match selection {
             Ok(selection) => selection,
             Err((refusal, error)) => return Err(refuse(&mut start.io, refusal, error).await),
         };
         let info = HandshakeInfo { sni, signature };
         let mut ja4 = None;
-        let (resumes, is_tls12) = {
-            let records = start.io.take_first_bytes();
-            if tls.sites.needs_ja4 {
-                ja4 = ja4::fingerprint(&records, TransportKind::Tcp);
-            }
-            let is_tls12 = selection.site.certificates.prefers_ml_dsa() && lacks_tls13(&records);
-            (will_resume(&records, &selection.config, info.sni.as_deref()), is_tls12)
-        };
+        if tls.sites.needs_ja4 {
+            ja4 = ja4::fingerprint(&records, TransportKind::Tcp);
+        }
+        let is_tls12 = selection.site.certificates.prefers_ml_dsa() && lacks_tls13(&records);
+        let resumes = will_resume(&records, &selection.config, info.sni.as_deref());
+        drop(records);
         let socket = start.io.get_mut();
         let departure = async {
             socket.closed_by_client().await;
@@ -241,7 +246,7 @@ impl Handshaker {
     /// `departure` is ready once the client has left, and returns when it was last seen.
     async fn admit(
         &self,
-        Selection { site, certificate, alternative, .. }: &Selection<'_>,
+        Selection { site, certificate, negotiated, alternative, .. }: &Selection<'_>,
         HandshakeInfo { sni, signature }: &HandshakeInfo,
         signing_failed: Arc<AtomicBool>,
         resumes: bool,
@@ -251,7 +256,11 @@ impl Handshaker {
         // A name with a certificate of its own has a queue of its own, like a site.
         let queue = sni.as_deref().filter(|_| certificate.is_some()).unwrap_or(site.name());
         // So does each further key of a site, because one may be much slower than the others.
-        let queue = alternative.map_or_else(|| queue.into(), |it| format!("{queue} {it}").into());
+        let queue = match (negotiated, alternative) {
+            (Some(_), _) => format!("{queue} negotiated").into(),
+            (None, Some(index)) => format!("{queue} {index}").into(),
+            (None, None) => queue.into(),
+        };
         let admission = Admission::new(&self.budget, queue, limits.budget, resumes);
         let acquired = limits.timer.stopped_during(pin!(admission.acquire(departure))).await;
         match acquired {
@@ -265,7 +274,7 @@ impl Handshaker {
         }
         Ok(Rc::new(InProgress::new(
             sni.clone().unwrap_or_else(|| Arc::from(site.name())),
-            certificate.clone(),
+            negotiated.as_ref().or(certificate.as_ref()).cloned(),
             Rc::clone(signature),
             signing_failed,
             Arc::clone(&self.metrics),
@@ -321,6 +330,8 @@ struct Selection<'a> {
     site: &'a Arc<Site>,
     /// The certificate that was looked up for the SNI name, if the site has per-name certificates.
     certificate: Option<Arc<CertifiedKey>>,
+    /// The certificate whose trust anchor the client has named. It overrides the others.
+    negotiated: Option<Arc<CertifiedKey>>,
     /// The index of the client's certificate among the site's own, unless it is the first.
     alternative: Option<usize>,
     config: Arc<ServerConfig>,
@@ -328,9 +339,9 @@ struct Selection<'a> {
 
 impl<'a> Selection<'a> {
     /// Selects them for a client that requests `sni`. On failure, returns how to refuse it, and
-    /// the error.
+    /// the error. `records` has the bytes of `hello`.
     async fn new(
-        hello: &ClientHello<'_>,
+        (hello, records): (&ClientHello<'_>, &[u8]),
         sni: Option<&str>,
         tls: &'a Tls,
         origin: Origin,
@@ -409,11 +420,17 @@ impl<'a> Selection<'a> {
         if site.certificates.is_pending_for(sni) {
             return Err((Refusal::Temporary, HandshakeError::NoCertificate));
         }
-        let kinds = certificate.as_deref().map_or(site.certificates.key_kinds(), KeyKinds::of);
+        let negotiated = match site.certificates.negotiated() {
+            Some(all) => Box::pin(negotiate(all, hello, records, sni)).await,
+            None => None,
+        };
+        let chosen = negotiated.as_deref().or(certificate.as_deref());
+        let kinds = chosen.map_or(site.certificates.key_kinds(), KeyKinds::of);
         match tls.for_client(hello, site, kinds, transport) {
             Some(config) => Ok(Self {
                 site,
                 certificate,
+                negotiated,
                 alternative: site.certificates.alternative_for(hello),
                 config,
             }),
@@ -430,8 +447,20 @@ impl<'a> Selection<'a> {
         let name = address.as_deref().unwrap_or(sni);
         let site = tls.sites.ordering_site(name)?;
         let config = site.challenges.as_ref()?.tls_alpn_01_config(name).await?;
-        Some(Self { site, certificate: None, alternative: None, config })
+        Some(Self { site, certificate: None, negotiated: None, alternative: None, config })
     }
+}
+
+/// Returns the certificate whose trust anchor the client names. rustls ignores that extension.
+async fn negotiate(
+    certificates: &Negotiated,
+    hello: &ClientHello<'_>,
+    records: &[u8],
+    sni: Option<&str>,
+) -> Option<Arc<CertifiedKey>> {
+    let message = client_hello::defragment(records);
+    let requested = client_hello::Fields::parse(&message)?.requested_anchors()?;
+    certificates.for_client(&requested, hello.signature_schemes(), sni).await
 }
 
 /// Awaits a future of tokio-rustls, and boxes its result before anything else moves it. The states

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use hsm_certs::CertificateKind;
 use http::Uri;
 use keycore_wire::{KeyAlgorithm, KeyLabel};
 use schemars::JsonSchema;
@@ -46,6 +47,9 @@ pub struct AcmeSettings {
     pub challenge: Option<ChallengeKind>,
     /// The CA's certificate profile, like "shortlived". By default, the CA chooses.
     pub profile: Option<String>,
+    /// The CA's profile for Merkle Tree Certificates. If set, each site also orders a certificate
+    /// with an ML-DSA-44 key, for the clients that name its CA.
+    pub post_quantum_profile: Option<String>,
     /// The type of sites' keys. Only private CAs accept ML-DSA. By default, new keys are "p384",
     /// and a "p256" key stays until a renewal replaces it.
     pub key_type: Option<AcmeKeyAlgorithm>,
@@ -278,6 +282,7 @@ impl Default for AcmeSettings {
             preferred_chain: None,
             challenge: None,
             profile: None,
+            post_quantum_profile: None,
             key_type: None,
             renew_key: true,
             account_key: "hsm-proxy-acme-account".parse().unwrap(),
@@ -304,7 +309,31 @@ impl AcmeSettings {
     /// Returns the path of a site's certificate, named after the site's first host, which can't
     /// contain path separators. Streams with that first host share the file.
     pub fn certificate_file(&self, site: &SiteSettings) -> PathBuf {
-        self.state_dir.join(format!("{}.pem", site.certified_name().replacen('*', "_", 1)))
+        self.state_dir.join(file_name(site))
+    }
+
+    /// Returns the directory of the post-quantum certificates. It keeps them from standing in for
+    /// classical ones.
+    pub fn post_quantum_dir(&self) -> PathBuf {
+        self.state_dir.join("post-quantum")
+    }
+
+    /// Like [`Self::certificate_file`], for the site's post-quantum certificate.
+    pub fn post_quantum_file(&self, site: &SiteSettings) -> PathBuf {
+        self.post_quantum_dir().join(file_name(site))
+    }
+
+    /// Returns these settings as they apply to the order of this kind of certificate.
+    pub fn for_kind(self, kind: CertificateKind) -> Self {
+        match kind {
+            CertificateKind::Classical => self,
+            CertificateKind::PostQuantum => Self {
+                profile: self.post_quantum_profile.clone(),
+                key_type: Some(AcmeKeyAlgorithm::MlDsa44),
+                preferred_chain: None,
+                ..self
+            },
+        }
     }
 
     /// Whether the proxy chooses between "tls-alpn-01" and "http-01".
@@ -367,8 +396,14 @@ impl AcmeSettings {
     }
 }
 
+fn file_name(site: &SiteSettings) -> String {
+    format!("{}.pem", site.certified_name().replacen('*', "_", 1))
+}
+
 /// Checks constraints that involve `[acme]`.
 pub(super) fn validate(config: &Config) -> Result<(), Violation> {
+    use AcmeKeyAlgorithm::{MlDsa44, MlDsa65, MlDsa87};
+
     let settings = &config.acme;
     let acme_error = |key, message| Err(Violation::at_key("acme", key, message));
     match (&settings.eab_kid, &settings.eab_key_file) {
@@ -409,6 +444,14 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
                  of {} first",
                 settings.directory.host()
             ));
+        }
+        let is_ml_dsa = matches!(settings.key_type, Some(MlDsa44 | MlDsa65 | MlDsa87));
+        if settings.post_quantum_profile.is_some() && (is_ml_dsa || config.is_cnsa2()) {
+            return site_error(
+                "acme.post-quantum-profile adds a certificate to a classical one: remove it, or \
+                 use neither an ML-DSA acme.key-type nor tls.preset = \"cnsa2\""
+                    .to_owned(),
+            );
         }
         // A controller can't know the challenge type, so only the order fails.
         let lacks_listener = config.proxy.redirect_listen.is_empty() && config.control.is_none();

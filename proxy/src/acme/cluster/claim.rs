@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use hsm_certs::{Renewal, StoredSite};
+use hsm_certs::{CertificateKind, Renewal, StoredSite};
 use keycore_sync::lock;
 use keycore_wire::ObjectInfo;
 
@@ -33,12 +33,12 @@ impl OrderClaim {
     /// site that is due so much later that no other proxy can hold its lease.
     pub(super) fn take(
         objects: Arc<dyn SharedObjects>,
-        name: &str,
+        (kind, name): (CertificateKind, &str),
         now: u64,
         lease: Duration,
         is_early: bool,
     ) -> Result<Claim, AcmeError> {
-        let Some(label) = StoredSite::label(name) else { return Ok(Claim::NoSite) };
+        let Some(label) = kind.label(name) else { return Ok(Claim::NoSite) };
         // If several objects have this label, renew the first, because proxies serve that one.
         let mut labelled = objects.all_labelled(&label)?.into_iter();
         let Some(object) = labelled.next() else { return Ok(Claim::NoSite) };
@@ -57,7 +57,7 @@ impl OrderClaim {
                  renewed; see hsm object list"
             );
         }
-        match claim.change(|_, renewal| renewal.due = now + lease.as_secs()) {
+        match claim.change(|renewal| renewal.due = now + lease.as_secs()) {
             Err(AcmeError::ClaimLost) => Ok(Claim::NotNow),
             taken => taken.map(|()| Claim::Taken(Arc::new(claim), renewal)),
         }
@@ -65,18 +65,41 @@ impl OrderClaim {
 
     /// The site's certificates, and the state of their renewal.
     pub(in crate::acme) fn read(&self) -> Option<(Vec<Vec<u8>>, Renewal)> {
-        let site = StoredSite::from_content(&self.written().content)?;
+        let site = StoredSite::from_any_content(&self.written().content)?;
         Some((site.chain, site.renewal?))
     }
 
-    /// Modifies the chain and the renewal state with `change`, and stores the result.
+    /// Modifies the renewal state with `change`, and stores the result.
     pub(in crate::acme) fn change(
         &self,
-        change: impl FnOnce(&mut Vec<Vec<u8>>, &mut Renewal),
+        change: impl FnOnce(&mut Renewal),
     ) -> Result<(), AcmeError> {
+        self.update(|site| {
+            if let Some(renewal) = &mut site.renewal {
+                change(renewal);
+            }
+        })
+    }
+
+    /// Stores a new chain, which also ends a request or a failure.
+    pub(in crate::acme) fn install(
+        &self,
+        chain: Vec<Vec<u8>>,
+        properties: Option<Vec<u8>>,
+    ) -> Result<(), AcmeError> {
+        self.update(|site| {
+            (site.chain, site.properties) = (chain, properties);
+            if let Some(renewal) = &mut site.renewal {
+                (renewal.is_forced, renewal.failure) = (false, None);
+            }
+        })
+    }
+
+    fn update(&self, change: impl FnOnce(&mut StoredSite)) -> Result<(), AcmeError> {
         let mut written = self.written();
-        let mut site = StoredSite::from_content(&written.content).ok_or(AcmeError::ClaimLost)?;
-        change(&mut site.chain, site.renewal.as_mut().ok_or(AcmeError::ClaimLost)?);
+        let mut site =
+            StoredSite::from_any_content(&written.content).ok_or(AcmeError::ClaimLost)?;
+        change(&mut site);
         // A long chain leaves little space, and the rest must be stored even so.
         while site.content().is_err()
             && let Some(Renewal { failure: Some(failure), .. }) = &mut site.renewal

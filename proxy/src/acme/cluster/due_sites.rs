@@ -4,17 +4,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use hsm_certs::{Renewal, StoredSite};
+use hsm_certs::{CertificateKind, Renewal, StoredSite};
 use keycore_client::Error;
 use keycore_wire::{ObjectFilter, ObjectInfo};
 
 use super::host::ClusterHosts;
+use super::post_quantum;
 use crate::signing::{Change, ChangeTracker, SharedObjects};
 
 /// How many past weeks are searched at the start, for sites that fell due while no proxy ran.
 const LOOKBACK_WEEKS: u64 = 60;
 
 pub(super) struct DueSites {
+    kind: CertificateKind,
     objects: Arc<dyn SharedObjects>,
     changes: ChangeTracker,
     hosts: Arc<ClusterHosts>,
@@ -27,26 +29,33 @@ pub(super) struct DueSites {
 }
 
 impl DueSites {
-    pub(super) fn new(objects: Arc<dyn SharedObjects>, hosts: Arc<ClusterHosts>) -> Self {
+    pub(super) fn new(
+        kind: CertificateKind,
+        objects: Arc<dyn SharedObjects>,
+        hosts: Arc<ClusterHosts>,
+    ) -> Self {
         let changes = ChangeTracker::new(Arc::clone(&objects));
-        Self { objects, changes, hosts, listed_week: None, total: 0, due: BTreeSet::new() }
+        Self { kind, objects, changes, hosts, listed_week: None, total: 0, due: BTreeSet::new() }
     }
 
     /// Applies changes, and lists the sites of a newly started week. Blocks.
     pub(super) fn update(&mut self, now: u64) -> Result<(), Error> {
-        let Self { objects, changes, hosts, listed_week, total, due } = self;
+        let Self { kind, objects, changes, hosts, listed_week, total, due } = self;
         let this_week = now / Renewal::WEEK;
-        let mut record = |object: &ObjectInfo| {
-            if let Some(StoredSite { name, renewal: Some(renewal), .. }) =
-                StoredSite::from_content(&object.content)
-                && renewal.due / Renewal::WEEK <= this_week
-                && hosts.find(name.as_str()).is_some()
-            {
-                due.insert((renewal.due, name.as_str().into()));
+        let mut record = |object: &ObjectInfo, is_changed: bool| {
+            let Some(site) = StoredSite::from_any_content(&object.content) else { return };
+            let due_at = match &site.renewal {
+                Some(renewal) if site.kind == *kind => renewal.due,
+                // A post-quantum order may have waited for the classical one.
+                Some(_) if is_changed && post_quantum::is_settled(&site) => now,
+                _ => return,
+            };
+            if due_at / Renewal::WEEK <= this_week && hosts.find(site.name.as_str()).is_some() {
+                due.insert((due_at, site.name.as_str().into()));
             }
         };
         changes.poll(|change| match change {
-            Change::Object(object) => record(&object),
+            Change::Object(object) => record(&object, true),
             Change::Reset(_) => *listed_week = None,
         })?;
         // New sites are due in week 0.
@@ -55,7 +64,7 @@ impl DueSites {
         for week in listed_week.is_none().then_some(0).into_iter().chain(first..=this_week) {
             objects.each_page(&ObjectFilter::WithId(Renewal::week_id(week)), &mut |page| {
                 *total = page.total;
-                page.objects.iter().for_each(&mut record);
+                page.objects.iter().for_each(|object| record(object, false));
             })?;
         }
         *listed_week = Some(this_week);

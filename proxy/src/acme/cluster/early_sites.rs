@@ -8,20 +8,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hsm_certs::StoredSite;
+use hsm_certs::{CertificateKind, StoredSite};
 use keycore_client::Error;
-use keycore_wire::{ListObjects, MAX_PAGE, ObjectFilter, ObjectInfo};
+use keycore_wire::{ListObjects, MAX_PAGE, ObjectFilter};
 
 use super::host::ClusterHosts;
+use super::post_quantum;
 use crate::acme::site::{AcmeClient, changed_setting};
 use crate::acme::state::Progress;
 use crate::acme::storage::parse_chain;
+use crate::config::SiteAcmeSettings;
 use crate::signing::SharedObjects;
 
 /// How long one update may spend on listing sites.
 const LISTING_TIME: Duration = Duration::from_millis(100);
 
 pub(super) struct EarlySites {
+    kind: CertificateKind,
     client: Arc<AcmeClient>,
     objects: Arc<dyn SharedObjects>,
     hosts: Arc<ClusterHosts>,
@@ -37,12 +40,14 @@ pub(super) struct EarlySites {
 
 impl EarlySites {
     pub(super) fn new(
+        kind: CertificateKind,
         client: Arc<AcmeClient>,
         objects: Arc<dyn SharedObjects>,
         hosts: Arc<ClusterHosts>,
     ) -> Self {
         let listing = Some(ListObjects { which: ObjectFilter::All, after: None, limit: MAX_PAGE });
         Self {
+            kind,
             client,
             objects,
             hosts,
@@ -53,10 +58,18 @@ impl EarlySites {
         }
     }
 
-    /// Adds the sites that have lost their key or will lose it, and continues the listing. Blocks.
-    pub(super) fn update(&mut self) -> Result<(), Error> {
-        let without_key = self.client.observed.borrow().without_key.clone();
-        let with_rotated_key = self.client.observed.borrow().with_rotated_key.clone();
+    /// Adds the sites that have lost their key or will lose it, and continues the listing. Returns
+    /// the listed sites that may still lack the object of their post-quantum order. Blocks.
+    pub(super) fn update(&mut self) -> Result<Vec<Box<str>>, Error> {
+        let names = |subjects: &BTreeSet<Box<str>>| -> BTreeSet<Box<str>> {
+            subjects
+                .iter()
+                .filter_map(|it| self.kind.name_from_subject(it))
+                .map(Box::from)
+                .collect()
+        };
+        let without_key = names(&self.client.observed.borrow().without_key);
+        let with_rotated_key = names(&self.client.observed.borrow().with_rotated_key);
         let rotated = with_rotated_key.difference(&self.with_rotated_key);
         for name in without_key.difference(&self.without_key).chain(rotated) {
             if self.hosts.find(name).is_some() {
@@ -66,30 +79,41 @@ impl EarlySites {
         self.without_key = without_key;
         self.with_rotated_key = with_rotated_key;
         let started = Instant::now();
+        let mut settled = Vec::new();
         while started.elapsed() < LISTING_TIME
             && let Some(request) = &self.listing
         {
-            let page = self.objects.list(request)?;
+            let page = match self.objects.list(request) {
+                Ok(page) => page,
+                Err(error) if settled.is_empty() => return Err(error),
+                // The next call repeats the request.
+                Err(_) => break,
+            };
             let after = page.objects.last().map(|last| last.id);
             self.listing = page.more.then(|| ListObjects { after, ..request.clone() });
             for object in &page.objects {
-                if let Some(name) = self.name_if_outdated(object) {
-                    self.sites.entry(name).or_default();
+                let Some(site) = StoredSite::from_any_content(&object.content) else { continue };
+                let Some(overrides) = self.hosts.find(site.name.as_str()) else { continue };
+                if site.kind != self.kind {
+                    if post_quantum::is_settled(&site) {
+                        settled.push(site.name.as_str().into());
+                    }
+                } else if self.is_outdated(&site, overrides) {
+                    self.sites.entry(site.name.as_str().into()).or_default();
                 }
             }
         }
-        Ok(())
+        Ok(settled)
     }
 
-    /// Returns the site's name if its certificate or its failed order had other settings.
-    fn name_if_outdated(&self, object: &ObjectInfo) -> Option<Box<str>> {
-        let site = StoredSite::from_content(&object.content)?;
-        let overrides = self.hosts.find(site.name.as_str())?;
-        let progress = Progress::parse(&site.renewal?.progress);
-        let settings = overrides.apply(&self.client.settings);
-        let is_outdated = self.client.has_failed_with_other_settings(&progress, overrides)
-            || changed_setting(&settings, &parse_chain(&site.chain).ok()?, &progress).is_some();
-        is_outdated.then(|| site.name.as_str().into())
+    /// Whether the site's certificate or its failed order had other settings.
+    fn is_outdated(&self, site: &StoredSite, overrides: &SiteAcmeSettings) -> bool {
+        let Some(renewal) = &site.renewal else { return false };
+        let progress = Progress::parse(&renewal.progress);
+        let settings = overrides.apply(&self.client.settings).for_kind(self.kind);
+        self.client.has_failed_with_other_settings(&progress, overrides)
+            || parse_chain(&site.chain)
+                .is_ok_and(|chain| changed_setting(&settings, &chain, &progress).is_some())
     }
 
     /// Returns a site that is to be processed now.

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::config::{AcmeUrl, Config, HostPattern, SiteAcmeSettings, SiteSettings};
+use crate::config::{AcmeSettings, AcmeUrl, Config, HostPattern, SiteAcmeSettings, SiteSettings};
 
 /// The hosts of the `[[site]]` tables with `cert = "cluster"`, and their sites' ACME settings.
 /// A host of another CA has none.
@@ -43,6 +43,15 @@ impl ClusterHosts {
         let mut hosts = Self::from_config(config);
         for overrides in hosts.by_pattern.values_mut().chain(hosts.by_parent.values_mut()) {
             overrides.take_if(|it| it.directory(&config.acme) != directory);
+        }
+        hosts
+    }
+
+    /// Returns the hosts that also order a post-quantum certificate.
+    pub(in crate::acme) fn with_post_quantum(&self, defaults: &AcmeSettings) -> Self {
+        let mut hosts = self.clone();
+        for overrides in hosts.by_pattern.values_mut().chain(hosts.by_parent.values_mut()) {
+            overrides.take_if(|it| it.post_quantum_profile(defaults).is_none());
         }
         hosts
     }

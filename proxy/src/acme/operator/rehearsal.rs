@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::sync::Arc;
 
+use hsm_certs::CertificateKind;
 use keycore_wire::{Attribute, Attributes, KeyTemplate, PublicKeyReply};
 use tokio::time::timeout;
 
@@ -54,7 +55,8 @@ impl Rehearsal {
         let hosts =
             ClusterHosts::new(config.sites.iter().filter(|it| it.cert.is_ordered_in_cluster()));
         let overrides = SiteAcmeSettings::clone(hosts.find(name).ok_or(RenewError::NoSuchSite)?);
-        let (_, site) = find(&*keys.objects().ok_or(RenewError::NoSuchSite)?, name)?;
+        let objects = keys.objects().ok_or(RenewError::NoSuchSite)?;
+        let (_, site) = find(&*objects, CertificateKind::Classical, name)?;
         let host = name.parse().map_err(|_| RenewError::NoSuchSite)?;
         Ok(Self { hosts: vec![host], overrides, current: parse_chain(&site.chain).ok() })
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use hsm_certs::StoredSite;
+use hsm_certs::{CertificateKind, Renewal, StoredSite};
 
 use super::{Operator, Outcome};
 use crate::acme::error::AcmeError;
@@ -93,6 +93,7 @@ fn replace(
             lines.extend(rotate(&config.acme, keys, name, chain)?);
         }
     }
+    withdraw_post_quantum(config, keys, chain, lines)?;
     let send = |name| Request::send(config, name, || Ok::<_, RenewError>(keys.objects()));
     let requests: Vec<_> = ordered.iter().map(|name| (name, send(name))).collect();
     revoked::mark(&config.acme.state_dir, chain.leaf())?;
@@ -108,6 +109,37 @@ fn replace(
     }
     lines
         .extend(manual.iter().map(|it| format!("warning: {it} still has it: install another one")));
+    Ok(())
+}
+
+/// Removes `chain` wherever it is a site's post-quantum certificate, which causes a new order.
+fn withdraw_post_quantum(
+    config: &Config,
+    keys: &dyn KeySource,
+    chain: &Chain,
+    lines: &mut Vec<String>,
+) -> Result<(), AcmeError> {
+    const NEXT: &str = "removed; clients get the classical certificate until it is replaced";
+
+    for path in pem_files(&config.acme.post_quantum_dir()).unwrap_or_default() {
+        if Chain::load(&path).is_ok_and(|it| it.leaf() == chain.leaf()) {
+            lines.push(format!("{}: {NEXT}", path.display()));
+            std::fs::remove_file(&path).map_err(|source| AcmeError::File { path, source })?;
+        }
+    }
+    let Some(objects) = keys.objects() else { return Ok(()) };
+    let kind = CertificateKind::PostQuantum;
+    for label in chain.names().iter().filter_map(|name| kind.label(name)) {
+        for object in objects.all_labelled(&label)? {
+            let Some(mut site) = StoredSite::parse(kind, &object.content) else { continue };
+            if site.chain.first().is_some_and(|leaf| **leaf == **chain.leaf()) {
+                (site.chain, site.properties) = (Vec::new(), None);
+                site.renewal = Some(Renewal::default());
+                objects.put(&site.content()?)?;
+                lines.push(format!("{label}: {NEXT}"));
+            }
+        }
+    }
     Ok(())
 }
 

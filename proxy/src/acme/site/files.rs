@@ -6,7 +6,9 @@ use std::time::{Duration, SystemTime};
 use keycore_files::FileStamp;
 use tokio::time::{sleep, timeout};
 
-use super::{AcmeClient, AcmeSite, NextOrder, RECHECK_INTERVAL, Schedule, missing_names};
+use super::{
+    AcmeClient, AcmeSite, NextOrder, RECHECK_INTERVAL, Schedule, missing_names, post_quantum,
+};
 use crate::acme::error::AcmeError;
 use crate::acme::order_params::OrderParams;
 use crate::acme::state::{Progress, SiteFiles};
@@ -61,6 +63,7 @@ impl AcmeClient {
         let mut outage = None;
         let mut has_recovered = false;
         loop {
+            self.classical_settled(&site).await;
             let triggers = self.triggers(&site, files).await;
             if follows_wildcard(&site, files).await {
                 self.metrics.clear_failure(&site.name);
@@ -102,7 +105,10 @@ impl AcmeClient {
                 };
                 continue;
             }
-            let Ok(permit) = self.order_permits.acquire().await else { return };
+            let Some(permit) = self.order_permit().await else { return };
+            if !self.is_classical_settled(&site).await {
+                continue;
+            }
             let failure = self.attempt(&site, &mut progress, &mut schedule).await;
             drop(permit);
             outage = match failure {
@@ -211,8 +217,11 @@ impl AcmeClient {
 async fn follows_wildcard(site: &AcmeSite, files: &SiteFiles) -> bool {
     let Some(source) = site.wildcard.clone() else { return false };
     let hosts = site.hosts.clone();
-    let follow = move |files: &SiteFiles| adoption::follow(files, &source, &hosts);
-    with_files(files, follow).await.unwrap_or_else(|error| {
+    let followed = match &site.classical {
+        Some(classical) => post_quantum::follow_wildcard(classical, files, source).await,
+        None => with_files(files, move |files| adoption::follow(files, &source, &hosts)).await,
+    };
+    followed.unwrap_or_else(|error| {
         tracing::warn!(site = &*site.name, %error, "can't copy the wildcard certificate");
         true
     })

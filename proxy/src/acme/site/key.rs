@@ -43,8 +43,8 @@ impl AcmeClient {
             rotatable = Some((chain.spki().clone(), renewal::lifetime(chain)));
         }
         let keys = Arc::clone(&self.keys);
-        let name = site.name.clone();
-        let settings = self.settings.clone();
+        let name = site.key_name.clone();
+        let settings = self.settings_of(site);
         let choose = move || site_key::choose(&*keys, &name, &settings, stored.as_ref());
         let mut choice = on_blocking_thread(choose).await?;
         for warning in std::mem::take(&mut choice.preferred.warnings) {

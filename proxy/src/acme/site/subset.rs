@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use hsm_certs::{AlternativeName, ServerNames, name_covers};
+use hsm_certs::{AlternativeName, CertificateKind, ServerNames, name_covers};
 use time::OffsetDateTime;
 
 use super::{AcmeClient, AcmeSite, Schedule};
@@ -41,7 +41,8 @@ impl AcmeClient {
         schedule: &mut Schedule,
     ) -> NamesAtRisk {
         let names = site.names.as_slice();
-        if names.len() == 1 {
+        // The classical certificate serves all names while the post-quantum order fails.
+        if names.len() == 1 || site.kind == CertificateKind::PostQuantum {
             return NamesAtRisk::default();
         }
         let own = site.stored_certificate().await;

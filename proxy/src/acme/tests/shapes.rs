@@ -8,6 +8,7 @@ use super::mock_ca::{CaResponse, GoodCa};
 use crate::acme::directory::Directory;
 use crate::acme::error::AcmeError;
 use crate::acme::https::Reply;
+use crate::config::AcmeSettings;
 
 const KIND: &str = "urn:ietf:params:acme:error:malformed";
 
@@ -47,7 +48,8 @@ fn the_directory_shapes_of_real_cas_are_read() {
             "profiles": { "classic": url, "shortlived": format!("{url} (a remark)") },
         },
     });
-    directory(&lets_encrypt).check_profile("shortlived").unwrap();
+    let settings = AcmeSettings { profile: Some("shortlived".to_owned()), ..Default::default() };
+    directory(&lets_encrypt).check_profile(&settings).unwrap();
     let zerossl = json!({
         "renewalInfo": "https://ari.example/renewalInfo",
         "meta": {

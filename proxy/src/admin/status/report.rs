@@ -380,7 +380,8 @@ fn sites<'a>(
 fn certificates(generation: &Generation, name: &str) -> Vec<Certificate> {
     let site = generation.site_certificates.get(name).or_else(|| generation.client_certs.get(name));
     let Some(site) = site else { return Vec::new() };
-    let described = site.in_use().take(MAX_HOSTS).map(|(_, it)| Certificate {
+    let all = site.in_use().map(|it| it.1).chain(site.negotiated.iter().map(|it| &it.certificate));
+    let described = all.take(MAX_HOSTS).map(|it| Certificate {
         key: generation.known_keys.label(&it.key).map(|label| label.as_str().to_owned()),
         issuer: it.certified_key.cert.first().and_then(issuer_name),
     });

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Once, OnceLock, Weak};
 use std::time::Duration;
 
-use hsm_certs::StoredSite;
+use hsm_certs::{CertificateKind, StoredSite};
 use keycore_wire::ObjectContent;
 
 use super::survey::{LatestSurvey, Survey};
@@ -26,24 +26,29 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CACHE_TTL: Duration = Duration::from_secs(600);
 
 pub(super) struct Cluster {
+    kind: CertificateKind,
     objects: Arc<dyn SharedObjects>,
     directory: Weak<CertificateDirectory>,
     watcher: Once,
     survey: OnceLock<Arc<LatestSurvey>>,
+    post_quantum: OnceLock<Arc<CertificateDirectory>>,
     /// The revision of the last change that was applied to the caches.
     applied_revision: AtomicU64,
 }
 
 impl Cluster {
     pub(super) fn new(
+        kind: CertificateKind,
         objects: Arc<dyn SharedObjects>,
         directory: Weak<CertificateDirectory>,
     ) -> Self {
         Self {
+            kind,
             objects,
             directory,
             watcher: Once::new(),
             survey: OnceLock::new(),
+            post_quantum: OnceLock::new(),
             applied_revision: AtomicU64::new(u64::MAX),
         }
     }
@@ -51,6 +56,16 @@ impl Cluster {
     pub(super) fn survey(&self, keys: &Arc<dyn KeySource>) -> Option<Arc<Survey>> {
         let start = || LatestSurvey::start(Arc::clone(&self.objects), Arc::clone(keys));
         self.survey.get_or_init(start).get()
+    }
+
+    /// Returns the post-quantum certificates. They have their own cache and rate limit, so that
+    /// their lookups displace no classical ones.
+    pub(super) fn post_quantum(&self, keys: &Arc<dyn KeySource>) -> &CertificateDirectory {
+        self.post_quantum.get_or_init(|| {
+            let objects = Arc::clone(&self.objects);
+            let kind = CertificateKind::PostQuantum;
+            CertificateDirectory::with_kind(kind, objects, Arc::clone(keys), Arc::default())
+        })
     }
 
     /// Returns a host's certificate, and the store's revision if an engine has answered.
@@ -61,7 +76,7 @@ impl Cluster {
         previous: Option<Arc<LoadedCertificate>>,
     ) -> (LookupResult<Arc<LoadedCertificate>>, Option<u64>) {
         self.watcher.call_once(|| self.start_watcher());
-        let Some(label) = StoredSite::label(host.as_str()) else { return (Ok(None), None) };
+        let Some(label) = self.kind.label(host.as_str()) else { return (Ok(None), None) };
         match self.objects.look_up(label).await {
             Ok(mut page) => match page.objects.pop() {
                 Some(site) => (load(&site.content, host, keys, previous), Some(page.revision)),
@@ -111,7 +126,8 @@ fn invalidate(directory: &CertificateDirectory, change: &Change) {
         Change::Reset(revision) => (*revision, None),
         Change::Object(object) => (object.version, Some(&object.content.label)),
     };
-    let host = label.and_then(StoredSite::name_from_label).and_then(|name| name.parse().ok());
+    let host =
+        label.and_then(|it| cluster.kind.name_from_label(it)).and_then(|name| name.parse().ok());
     if host.is_some() || label.is_none_or(|label| label.as_str() == StoredSite::REMOVALS) {
         cluster.applied_revision.store(revision, Relaxed);
         directory.invalidate(host.as_ref());
@@ -125,12 +141,8 @@ fn load(
     previous: Option<Arc<LoadedCertificate>>,
 ) -> LookupResult<Arc<LoadedCertificate>> {
     let damaged = || unusable(format_args!("the object {} is not a site", content.label));
-    let certificates: Vec<_> = StoredSite::from_content(content)
-        .ok_or_else(damaged)?
-        .chain
-        .into_iter()
-        .map(Into::into)
-        .collect();
+    let site = StoredSite::from_any_content(content).ok_or_else(damaged)?;
+    let certificates: Vec<_> = site.chain.into_iter().map(Into::into).collect();
     if certificates.is_empty() {
         return Ok(None);
     }
@@ -138,7 +150,7 @@ fn load(
         return Ok(previous);
     }
     let origin = Path::new("the cluster");
-    let chain = Chain::from_der(certificates, origin).map_err(unusable)?;
+    let chain = Chain::with_properties(certificates, site.properties, origin).map_err(unusable)?;
     let loaded = LoadedCertificate::for_host(&chain, origin, host, &**keys);
     loaded.map(|loaded| Some(Arc::new(loaded))).map_err(unusable)
 }

@@ -3,18 +3,20 @@
 //! A thread lists the sites once, and then follows their changes. The engines don't report deleted
 //! objects and keys, so it repeats the listings, at intervals that grow with the number of sites.
 
-use std::collections::{BTreeMap, BinaryHeap, HashMap};
+use std::collections::{BTreeMap, BinaryHeap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use hsm_certs::{SiteState, SiteStatus, StoredSite};
+use hsm_certs::{CertificateKind, SiteState, SiteStatus, StoredSite};
 use keycore_client::Error;
 use keycore_sync::lock;
 use keycore_wire::{ObjectFilter, ObjectInfo, SpkiSha256};
 use time::OffsetDateTime;
 
+use crate::certs::chain::Chain;
 use crate::certs::health::{Expiry, KeyState, Problem, SiteProblem, Validity};
 use crate::certs::metrics::MAX_LISTED;
+use crate::certs::trust_anchor::AnchorError;
 use crate::signing::keys::{KeyFate, KeySource};
 use crate::signing::{Change, ChangeTracker, SharedObjects};
 
@@ -49,6 +51,17 @@ pub(crate) struct Survey {
     pub(crate) problems: Vec<SiteProblem>,
     /// The [`MAX_LISTED`] earliest expiries.
     earliest: Vec<(OffsetDateTime, Box<str>)>,
+    pub(crate) post_quantum: PostQuantumSurvey,
+}
+
+/// The state of the sites' post-quantum certificates.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct PostQuantumSurvey {
+    /// At most [`MAX_LISTED`].
+    pub(crate) problems: Vec<SiteProblem>,
+    /// The [`MAX_LISTED`] earliest expiries.
+    pub(crate) earliest: Vec<Expiry>,
+    pub(super) missing_keys: HashSet<SpkiSha256>,
 }
 
 impl Survey {
@@ -90,6 +103,7 @@ struct Index {
     keys: Arc<dyn KeySource>,
     changes: ChangeTracker,
     sites: BTreeMap<Box<str>, SiteStatus>,
+    post_quantum: BTreeMap<Box<str>, PostQuantumStatus>,
     /// The keys that are gone, or that will be deleted.
     fates: HashMap<SpkiSha256, KeyFate>,
     /// Whether sites may have been removed since the last listing.
@@ -98,6 +112,12 @@ struct Index {
     last_key_check: Option<Pass>,
     /// The number of refused signatures at the last check of all keys.
     refusals: u64,
+}
+
+struct PostQuantumStatus {
+    status: SiteStatus,
+    /// Why no client can ask for the certificate.
+    anchor_error: Option<AnchorError>,
 }
 
 /// When a pass over all sites ended, and the store's revision before it began.
@@ -126,6 +146,7 @@ impl Index {
             objects,
             keys,
             sites: BTreeMap::new(),
+            post_quantum: BTreeMap::new(),
             fates: HashMap::new(),
             has_removals: false,
             last_listing: None,
@@ -151,10 +172,11 @@ impl Index {
 
     fn update(&mut self) -> Result<(), Error> {
         let revision = self.objects.revision()?;
-        let Self { changes, sites, has_removals, .. } = self;
+        let Self { changes, sites, post_quantum, has_removals, .. } = self;
         changes.poll(|change| match change {
             Change::Object(object) if object.content.label.as_str() != StoredSite::REMOVALS => {
                 sites.extend(entry(&object));
+                post_quantum.extend(post_quantum_entry(&object));
             }
             _ => *has_removals = true,
         })?;
@@ -183,24 +205,27 @@ impl Index {
 
     fn list(&mut self) -> Result<(), Error> {
         let mut sites = BTreeMap::new();
+        let mut post_quantum = BTreeMap::new();
         let mut requested = Instant::now();
         self.objects.each_page(&ObjectFilter::All, &mut |page| {
             // If several objects have a label, proxies serve the first.
             for (name, status) in page.objects.iter().filter_map(entry) {
                 sites.entry(name).or_insert(status);
             }
+            post_quantum.extend(page.objects.iter().filter_map(post_quantum_entry));
             if page.more {
                 std::thread::sleep(requested.elapsed() * LISTING_PAUSE_FACTOR);
             }
             requested = Instant::now();
         })?;
-        (self.sites, self.has_removals) = (sites, false);
+        (self.sites, self.post_quantum, self.has_removals) = (sites, post_quantum, false);
         Ok(())
     }
 
     /// Returns whether an engine has answered.
     fn check_keys(&mut self) -> bool {
-        let mut keys: Vec<_> = self.sites.values().filter_map(|status| status.key).collect();
+        let all = self.sites.values().chain(self.post_quantum.values().map(|it| &it.status));
+        let mut keys: Vec<_> = all.filter_map(|status| status.key).collect();
         keys.sort_unstable_by_key(|key| key.0);
         keys.dedup();
         let fates = self.keys.fates(&keys);
@@ -218,16 +243,10 @@ impl Index {
         let mut survey = Survey { states, ..Survey::default() };
         let mut earliest = BinaryHeap::new();
         let mut listed = HashMap::<u8, usize>::new();
-        let no_key = KeyState::Unusable("the certificate's key was deleted or disabled".into());
         let pending = Problem::Pending("see hsm site show".into());
         for (name, status) in &self.sites {
-            let fate = status.key.and_then(|key| self.fates.get(&key));
-            let key = match fate {
-                Some(KeyFate::Gone) => no_key.clone(),
-                Some(KeyFate::Kept { retired_until }) => KeyState::Signs { until: *retired_until },
-                None => KeyState::Unknown,
-            };
-            let state = status.state(fate != Some(&KeyFate::Gone), now);
+            let key = self.key_state(status);
+            let state = status.state(!matches!(key, KeyState::Unusable(_)), now);
             for (counted, count) in &mut survey.states {
                 *count += usize::from(*counted == state);
             }
@@ -255,8 +274,52 @@ impl Index {
             && !self.sites.values().any(|status| status.is_acme);
         let earliest = earliest.into_sorted_vec().into_iter();
         survey.earliest = earliest.map(|(time, name)| (time, name.clone())).collect();
+        survey.post_quantum = self.survey_post_quantum(now);
         survey
     }
+
+    fn survey_post_quantum(&self, now: OffsetDateTime) -> PostQuantumSurvey {
+        let mut survey = PostQuantumSurvey::default();
+        for (name, PostQuantumStatus { status, anchor_error }) in &self.post_quantum {
+            let key = self.key_state(status);
+            if matches!(key, KeyState::Unusable(_)) {
+                survey.missing_keys.extend(status.key);
+            }
+            let mut problems = Vec::new();
+            if let Some(validity) = validity(status) {
+                problems.extend(validity.problems(&key, now).map(Problem::of_negotiated));
+                let not_after = validity.usable_until(&key);
+                survey.earliest.push(Expiry { site: name.clone(), not_after });
+            }
+            problems.extend(anchor_error.map(|it| Problem::Negotiated(it.to_string().into())));
+            if status.has_failed {
+                problems.push(Problem::Negotiated("its order failed; see hsm site show".into()));
+            }
+            for problem in problems.into_iter().take(MAX_LISTED - survey.problems.len()) {
+                survey.problems.push(SiteProblem { site: name.clone(), problem, expires_at: None });
+            }
+        }
+        survey.earliest.sort_by_key(|expiry| expiry.not_after);
+        survey.earliest.truncate(MAX_LISTED);
+        survey
+    }
+
+    fn key_state(&self, status: &SiteStatus) -> KeyState {
+        match status.key.and_then(|key| self.fates.get(&key)) {
+            Some(KeyFate::Gone) => {
+                KeyState::Unusable("the certificate's key was deleted or disabled".into())
+            }
+            Some(KeyFate::Kept { retired_until }) => KeyState::Signs { until: *retired_until },
+            None => KeyState::Unknown,
+        }
+    }
+}
+
+fn post_quantum_entry(object: &ObjectInfo) -> Option<(Box<str>, PostQuantumStatus)> {
+    let site = StoredSite::parse(CertificateKind::PostQuantum, &object.content)?;
+    let anchor_error = Chain::from_stored(&site).and_then(|it| it.audience.anchor().err());
+    let status = PostQuantumStatus { status: SiteStatus::new(&site), anchor_error };
+    Some((site.name.as_str().into(), status))
 }
 
 fn entry(object: &ObjectInfo) -> Option<(Box<str>, SiteStatus)> {

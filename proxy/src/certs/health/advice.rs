@@ -7,6 +7,7 @@ use x509_parser::prelude::X509Certificate;
 
 use super::defects::{is_issued_by, weak_signature};
 use crate::certs::chain::{Chain, is_issued_by_own_root, missing_intermediates, parse};
+use crate::certs::trust_anchor::has_merkle_proof;
 use crate::signing::engine_keys::algorithm::ml_dsa;
 
 /// Returns the advice about a chain that was loaded from `file`. Blocks.
@@ -22,6 +23,10 @@ pub(crate) fn advice(chain: &Chain, file: &Path, now: OffsetDateTime) -> Vec<Str
         }
     }
     let Some(((_, leaf), others)) = parsed.split_first() else { return all };
+    // The rest is about signatures and roots, which a Merkle Tree Certificate does not have.
+    if parsed.iter().any(|(_, it)| has_merkle_proof(it)) {
+        return all;
+    }
     if leaf.is_ca() {
         let text = "the first certificate is a CA certificate: the file should start with the leaf \
                     certificate";

@@ -7,7 +7,7 @@ use keycore_sync::lock;
 use time::OffsetDateTime;
 
 use super::{KeyState, KnownKeys, Problem};
-use crate::certs::directory::Survey;
+use crate::certs::directory::{PostQuantumSurvey, Survey};
 use crate::certs::served::SiteCertificates;
 use crate::finding::{Finding, Kind};
 
@@ -28,6 +28,8 @@ pub(crate) struct Health {
     pub(crate) stale: usize,
     /// The certificates that expire first; at most [`MAX_LISTED`].
     pub(crate) earliest: Vec<Expiry>,
+    /// The same for the post-quantum certificates.
+    pub(crate) earliest_post_quantum: Vec<Expiry>,
     /// The configured sites with a rotated key; at most [`MAX_LISTED`].
     pub(crate) with_rotated_key: Vec<Box<str>>,
     /// The sites stored in the cluster. The other fields include them, except `with_rotated_key`.
@@ -44,7 +46,7 @@ pub(crate) struct SiteProblem {
 }
 
 /// When a site's certificate becomes unusable.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Expiry {
     /// The site's name.
     pub(crate) site: Box<str>,
@@ -73,6 +75,10 @@ impl Health {
             let problems =
                 problems.map(|problem| SiteProblem { site: site.clone(), problem, expires_at });
             health.problems.extend(problems);
+            let negotiated = certificates.negotiated.iter();
+            if let Some(not_after) = negotiated.map(|it| it.certificate.usable_until(keys)).min() {
+                health.earliest_post_quantum.push(Expiry { site: site.clone(), not_after });
+            }
             health
                 .earliest
                 .extend(expires_at.map(|not_after| Expiry { site: site.clone(), not_after }));
@@ -99,9 +105,20 @@ impl Health {
         self.sort_and_truncate();
     }
 
+    /// Adds the cluster's post-quantum certificates, for the names to which they are served.
+    pub(crate) fn add_post_quantum(&mut self, survey: &Survey, is_served: impl Fn(&str) -> bool) {
+        let PostQuantumSurvey { problems, earliest, .. } = &survey.post_quantum;
+        self.problems.extend(problems.iter().filter(|it| is_served(&it.site)).cloned());
+        let earliest = earliest.iter().filter(|it| is_served(&it.site));
+        self.earliest_post_quantum.extend(earliest.cloned());
+        self.sort_and_truncate();
+    }
+
     fn sort_and_truncate(&mut self) {
-        self.earliest.sort_by_key(|expiry| expiry.not_after);
-        self.earliest.truncate(MAX_LISTED);
+        for earliest in [&mut self.earliest, &mut self.earliest_post_quantum] {
+            earliest.sort_by_key(|expiry| expiry.not_after);
+            earliest.truncate(MAX_LISTED);
+        }
         self.problems
             .sort_by_key(|entry| (!entry.problem.is_error(), u8::MAX - entry.problem.severity()));
         self.problems.truncate(MAX_LISTED);
@@ -163,6 +180,9 @@ fn log_message(problem: &Problem) -> &'static str {
         Problem::Pending(_) => "no certificate yet: clients are refused until one is available",
         Problem::DependencyExpired(_) => "handshakes fail until it is renewed",
         Problem::Absent(_) | Problem::EmptyDirectory(_) => "a certificate is missing",
+        Problem::Negotiated(_) | Problem::NegotiatedKey(_) => {
+            "the post-quantum certificate has a problem"
+        }
         Problem::EmptyRoot(_) => "the site has no files",
         Problem::NotStapled(_) => "an OCSP response is not stapled",
         Problem::DependencyExpires(_) | Problem::UpperCaExpires(_) => {

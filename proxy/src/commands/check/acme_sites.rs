@@ -44,6 +44,10 @@ impl AcmeSites {
         self.certificates.get(name)?.served.iter().find(|it| it.path == file)?.retained_chain()
     }
 
+    pub(super) fn certificates(&self, site: &SiteSettings) -> Option<&SiteCertificates> {
+        self.certificates.get(site.name())
+    }
+
     /// Attributes the expiry of an ACME site's certificate to failed orders. There may be no record
     /// of them, because an edit of the CA or the challenge discards it.
     pub(super) fn mark_expiry(&self, report: &mut Section) {

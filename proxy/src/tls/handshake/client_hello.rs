@@ -3,6 +3,9 @@
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) mod fuzz;
 
+use crate::certs::trust_anchor::RequestedAnchors;
+use crate::tls_codec::{take, vector};
+
 /// The fields of a ClientHello, each without its length.
 pub(super) struct Fields<'a> {
     pub(super) legacy_version: &'a [u8],
@@ -26,6 +29,34 @@ impl<'a> Fields<'a> {
         let extensions = vector::<2>(&mut hello)?;
         Some(Self { legacy_version, cipher_suites, extensions })
     }
+
+    /// Returns the content of an extension; `None` if it is absent, or an earlier one is damaged.
+    pub(super) fn extension(&self, wanted: u16) -> Option<&'a [u8]> {
+        let mut extensions = self.extensions;
+        loop {
+            let kind = take(&mut extensions, 2)?;
+            let content = vector::<2>(&mut extensions)?;
+            if kind == wanted.to_be_bytes() {
+                return Some(content);
+            }
+        }
+    }
+
+    pub(super) fn offers_tls13(&self) -> bool {
+        const SUPPORTED_VERSIONS: u16 = 43;
+        const TLS13: [u8; 2] = [3, 4];
+
+        let versions = self.extension(SUPPORTED_VERSIONS).and_then(|mut it| vector::<1>(&mut it));
+        versions.unwrap_or_default().as_chunks::<2>().0.contains(&TLS13)
+    }
+
+    /// Returns the trust anchors that a client of TLS 1.3 names.
+    pub(super) fn requested_anchors(&self) -> Option<RequestedAnchors<'a>> {
+        const TRUST_ANCHORS: u16 = 51764;
+
+        let requested = RequestedAnchors::parse(self.extension(TRUST_ANCHORS)?)?;
+        self.offers_tls13().then_some(requested)
+    }
 }
 
 /// Joins the contents of the leading handshake records.
@@ -43,17 +74,4 @@ fn record<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (head, rest) = bytes.split_at_checked(3)?;
     *bytes = rest;
     (head[0] == HANDSHAKE).then(|| vector::<2>(bytes))?
-}
-
-pub(super) fn take<'a>(bytes: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {
-    let (taken, rest) = bytes.split_at_checked(length)?;
-    *bytes = rest;
-    Some(taken)
-}
-
-/// Reads a TLS vector with a length prefix of `LENGTH` bytes.
-pub(super) fn vector<'a, const LENGTH: usize>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length =
-        take(bytes, LENGTH)?.iter().fold(0, |length, &byte| length << 8 | usize::from(byte));
-    take(bytes, length)
 }

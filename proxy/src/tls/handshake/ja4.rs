@@ -6,8 +6,9 @@ use std::sync::Arc;
 use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
 
-use super::client_hello::{Fields, defragment, take, vector};
+use super::client_hello::{Fields, defragment};
 use crate::tls::TransportKind;
+use crate::tls_codec::{take, vector};
 
 const SERVER_NAME: u16 = 0;
 const SIGNATURE_ALGORITHMS: u16 = 13;

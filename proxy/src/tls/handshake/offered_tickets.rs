@@ -3,7 +3,8 @@
 
 use rustls::pki_types::CertificateDer;
 
-use super::client_hello::{Fields, defragment, take, vector};
+use super::client_hello::{Fields, defragment};
+use crate::tls_codec::{take, vector};
 
 /// Maximum number of tickets to examine. Browsers offer one.
 const MAX_TICKETS: usize = 8;
@@ -16,7 +17,7 @@ pub(super) fn offered_tickets(records: &[u8]) -> Vec<Vec<u8>> {
 
 /// Whether the ClientHello in these TLS records is well-formed and does not offer TLS 1.3.
 pub(super) fn lacks_tls13(records: &[u8]) -> bool {
-    has_tls13(&defragment(records)) == Some(false)
+    Fields::parse(&defragment(records)).is_some_and(|hello| !hello.offers_tls13())
 }
 
 /// Whether a decrypted session belongs to this server name; rustls resumes no other. This relies on
@@ -51,21 +52,6 @@ pub(super) fn session_chain(mut session: &[u8]) -> Option<Vec<CertificateDer<'st
         }
     }
     Some(chain)
-}
-
-fn has_tls13(message: &[u8]) -> Option<bool> {
-    const SUPPORTED_VERSIONS: [u8; 2] = [0, 43];
-    const TLS13: [u8; 2] = [3, 4];
-
-    let mut extensions = Fields::parse(message)?.extensions;
-    while !extensions.is_empty() {
-        let kind = take(&mut extensions, 2)?;
-        let mut content = vector::<2>(&mut extensions)?;
-        if kind == SUPPORTED_VERSIONS {
-            return Some(vector::<1>(&mut content)?.as_chunks::<2>().0.contains(&TLS13));
-        }
-    }
-    Some(false)
 }
 
 fn parse_tickets(message: &[u8]) -> Option<Vec<Vec<u8>>> {

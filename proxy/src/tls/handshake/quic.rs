@@ -188,8 +188,9 @@ impl Handshaker {
             if sni.as_deref().is_some_and(|name| sites.find_passthrough(name).is_some()) {
                 return Err((UNRECOGNIZED_NAME, HandshakeError::UnknownName));
             }
+            let hello = (&hello, &records[..]);
             let selection =
-                Selection::new(&hello, sni.as_deref(), tls, origin, TransportKind::Quic).await?;
+                Selection::new(hello, sni.as_deref(), tls, origin, TransportKind::Quic).await?;
             let resumes = will_resume(&records, &selection.config, sni.as_deref());
             loop {
                 let departure = presence.departure();

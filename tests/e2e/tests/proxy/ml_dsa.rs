@@ -2,6 +2,7 @@
 
 mod both_kinds;
 mod interop;
+mod merkle;
 mod sources;
 
 use std::fs;

@@ -15,7 +15,7 @@ use crate::config::units;
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct SiteAcmeSettings {
     /// The ACME directory URL of the site's CA. If it differs from that of `[acme]`, `ca`,
-    /// `profile` and the external account binding are not inherited.
+    /// the profiles and the external account binding are not inherited.
     #[schemars(with = "Option<String>")]
     pub directory: Option<AcmeUrl>,
     /// PEM file of trust anchors for the ACME server.
@@ -30,6 +30,8 @@ pub struct SiteAcmeSettings {
     pub challenge: Option<ChallengeKind>,
     /// The CA's certificate profile, or "" for its default.
     pub profile: Option<String>,
+    /// The CA's profile for a second, post-quantum certificate, or "" for none.
+    pub post_quantum_profile: Option<String>,
     /// The label of the TSIG key in the engines. If set, `dns-tsig-name` and `dns-program` are not
     /// inherited.
     #[schemars(with = "Option<String>")]
@@ -81,11 +83,22 @@ impl SiteAcmeSettings {
         self.directory.as_ref().unwrap_or(&defaults.directory)
     }
 
+    /// Returns the profile of the site's post-quantum certificate, if it is to have one.
+    pub fn post_quantum_profile<'a>(&'a self, defaults: &'a AcmeSettings) -> Option<&'a str> {
+        let profile = match &self.post_quantum_profile {
+            Some(own) => own,
+            None if *self.directory(defaults) != defaults.directory => return None,
+            None => defaults.post_quantum_profile.as_ref()?,
+        };
+        (!profile.is_empty()).then_some(profile)
+    }
+
     /// Like [`Self::apply`], with only the keys that all sites of a CA share.
     pub fn authority(&self, defaults: &AcmeSettings) -> AcmeSettings {
         let mut base = defaults.clone();
         if *self.directory(defaults) != base.directory {
             (base.ca, base.profile, base.eab_kid, base.eab_key_file) = (None, None, None, None);
+            base.post_quantum_profile = None;
         }
         AcmeSettings {
             directory: self.directory(defaults).clone(),
@@ -110,6 +123,7 @@ impl SiteAcmeSettings {
         AcmeSettings {
             challenge: own.challenge.or(base.challenge),
             profile: own.profile.or(base.profile).filter(|profile| !profile.is_empty()),
+            post_quantum_profile: self.post_quantum_profile(defaults).map(str::to_owned),
             dns_tsig_key: own.dns_tsig_key.or(base.dns_tsig_key),
             dns_tsig_name: own.dns_tsig_name.or(base.dns_tsig_name),
             dns_tsig_algorithm: own.dns_tsig_algorithm.unwrap_or(base.dns_tsig_algorithm),
@@ -170,11 +184,16 @@ mod tests {
                     dns-tsig-name = 'b'\ndns-tsig-algorithm = 'hmac-sha1'\ndns-server = 'c'\n\
                     dns-resolvers = ['d']\ndns-name-servers = ['e']\ndns-timeout = '1s'\n\
                     dns-delay = '2s'\ndns-check = false\ndns-follow-cname = false\n\
-                    dns-sequential = true";
+                    dns-sequential = true\npost-quantum-profile = 'mtc'";
         let expected = Config::parse(&format!("[acme]\nterms-agreed = true\n{keys}")).unwrap().acme;
         assert_eq!(effective(keys, "").unwrap(), expected);
         assert_eq!(effective("", keys).unwrap(), expected);
         assert_eq!(effective(keys, "profile = ''").unwrap().profile, None);
+        for own in ["post-quantum-profile = ''", "directory = 'https://ca.example/'"] {
+            assert_eq!(effective(keys, own).unwrap().post_quantum_profile, None);
+        }
+        let error = effective("key-type = 'ml-dsa-44'", "post-quantum-profile = 'mtc'");
+        assert!(error.unwrap_err().contains("adds a certificate to a classical one"));
     }
 
     #[test]

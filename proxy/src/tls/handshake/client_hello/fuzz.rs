@@ -2,6 +2,7 @@
 
 use rustls::server::Acceptor;
 
+use super::Fields;
 use crate::fuzz_target::Target;
 use crate::tls::TransportKind;
 use crate::tls::handshake::ja4::fingerprint;
@@ -27,6 +28,12 @@ fn check(message: &[u8], size: usize) -> bool {
     let whole = records(message, message.len().max(1));
     let result = read(&whole);
     assert_eq!(read(&records(message, size)), result);
+
+    if let Some(fields) = Fields::parse(message)
+        && fields.requested_anchors().is_some()
+    {
+        assert!(!result.2, "trust anchors need TLS 1.3");
+    }
 
     let ja4 = result.0;
     if let Some(ja4) = &ja4 {
