@@ -262,6 +262,9 @@ fn signature_algorithm_for(
         | KeyAlgorithm::Aes128
         | KeyAlgorithm::Aes192
         | KeyAlgorithm::Aes256
-        | KeyAlgorithm::GenericSecret(_) => None,
+        | KeyAlgorithm::GenericSecret(_)
+        | KeyAlgorithm::MlKem512
+        | KeyAlgorithm::MlKem768
+        | KeyAlgorithm::MlKem1024 => None,
     }
 }

@@ -13,10 +13,12 @@ use crate::output::Output;
 
 mod cipher;
 mod derive;
+mod encapsulation;
 mod signature;
 
 use cipher::CipherArgument;
 use derive::Derivation;
+use encapsulation::{CiphertextFile, Recipient};
 
 #[derive(Subcommand)]
 pub(crate) enum CryptoCommand {
@@ -109,6 +111,34 @@ pub(crate) enum CryptoCommand {
     },
     /// Derive a secret key from another key, and keep it in the engine
     Derive(Box<Derivation>),
+    /// Generate a shared secret for an ML-KEM key; hsm crypto derive keeps it in the engine instead
+    #[command(after_help = "Example:
+  hsm --user alice crypto encapsulate --public-key bob.pem --ciphertext-out to-bob --out secret")]
+    Encapsulate {
+        /// Label, id or hash of the public key; its usage must be encrypt
+        #[arg(long, required_unless_present = "public_key")]
+        key: Option<KeyArgument>,
+        /// PEM file with the recipient's public key, which need not be in the engine
+        #[arg(long, value_name = "FILE", conflicts_with = "key")]
+        public_key: Option<PathBuf>,
+        /// New file for the ciphertext
+        #[arg(long, value_name = "FILE")]
+        ciphertext_out: PathBuf,
+        #[command(flatten)]
+        out: OutputFile,
+    },
+    /// Recover the shared secret of an ML-KEM ciphertext; another key gives a wrong secret, not an
+    /// error
+    Decapsulate {
+        /// Label, id or hash of the public key; it needs the attribute readable-secrets
+        #[arg(long)]
+        key: KeyArgument,
+        /// File with the ciphertext, as bytes or Base64; - is standard input
+        #[arg(long, value_name = "FILE")]
+        ciphertext_file: PathBuf,
+        #[command(flatten)]
+        out: OutputFile,
+    },
 }
 
 /// The input file, and where the output goes.
@@ -152,6 +182,8 @@ impl CryptoCommand {
             | Self::Encrypt { data: Data { out, .. }, .. }
             | Self::Decrypt { data: Data { out, .. }, .. }
             | Self::Digest { data: Data { out, .. }, .. }
+            | Self::Encapsulate { out, .. }
+            | Self::Decapsulate { out, .. }
             | Self::Random { out, .. } => out.check()?,
             Self::Verify { .. } | Self::Derive(_) => {}
         }
@@ -188,6 +220,19 @@ impl CryptoCommand {
                 connection.as_user(|engine| cipher::random(engine, *length, out))
             }
             Self::Derive(derivation) => connection.as_user(|engine| derivation.run(engine)),
+            Self::Encapsulate { key, public_key, ciphertext_out, out } => {
+                let ciphertext = CiphertextFile::new(ciphertext_out)?;
+                if out.is_path(ciphertext_out)? {
+                    let problem = "--out and --ciphertext-out name the same file";
+                    return Err(CliError::Usage(problem.to_owned()));
+                }
+                connection.as_user(|engine| {
+                    let recipient = Recipient::find(engine, key.as_ref(), public_key.as_deref())?;
+                    encapsulation::encapsulate(engine, &recipient, &ciphertext, out)
+                })
+            }
+            Self::Decapsulate { key, ciphertext_file, out } => connection
+                .as_user(|engine| encapsulation::decapsulate(engine, key, ciphertext_file, out)),
         }
     }
 }

@@ -332,7 +332,8 @@ fn import(
              all other copies.",
         ));
     }
-    if matches!(form, Form::Pem) && !key.attributes.has_any(Attributes::TLS_BOUND) {
+    let could_serve_tls = matches!(form, Form::Pem) && !key.algorithm.is_ml_kem();
+    if could_serve_tls && !key.attributes.has_any(Attributes::TLS_BOUND) {
         output = output.note(
             "This key is not for a site of hsm-proxy, which requires --usage tls-server: that \
              can't be set later. If it is\nmeant for one, delete it and import it again.",

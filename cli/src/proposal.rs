@@ -14,7 +14,7 @@ const COMMANDS: [(&str, &str); 16] = [
     ("backup", "create"),
     ("cert", "csr self-signed ca-init issue issue-client trust-anchor crl"),
     ("cluster", "change-unseal rotate-key csr set-certificate forget zeroize"),
-    ("crypto", "sign verify mac encrypt decrypt derive random"),
+    ("crypto", "sign verify mac encrypt decrypt derive encapsulate decapsulate random"),
     ("device", "bind unbind adopt prune move"),
     (
         "key",

@@ -1,10 +1,15 @@
 //! `hsm crypto derive`: derives a key from another one.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
-use keycore_wire::{DeriveKey, DeriveMechanism, Hash, KeyAlgorithm, KeySource, MAX_GENERIC_SECRET};
+use data_encoding::BASE64;
+use keycore_wire::{
+    CIPHERTEXT_ATTRIBUTE, DeriveAlgorithm, DeriveExtended, DeriveKey, DeriveMechanism,
+    EncapsulateKey, Hash, KeyAlgorithm, KeySource, MAX_GENERIC_SECRET,
+};
 
+use super::encapsulation::{self, CiphertextFile, Recipient};
 use crate::connection::UserClient;
 use crate::error::CliError;
 use crate::idempotency::idempotency_key;
@@ -19,16 +24,17 @@ const MAX_INFO_LEN: usize = 16 * 1024;
 /// Options of a derivation.
 #[derive(Debug, Args)]
 pub(crate) struct Derivation {
-    /// Label, id or hash of the public key of the key to derive from; its usage must be derive
-    #[arg(long)]
-    key: KeyArgument,
+    /// Label, id or hash of the public key of the key to derive from; its usage must be derive, or
+    /// encrypt for ML-KEM
+    #[arg(long, required_unless_present = "peer_key")]
+    key: Option<KeyArgument>,
     /// Mechanism of the derivation
     #[arg(long, value_enum)]
     mechanism: Kdf,
     /// Hash of the key derivation function
     #[arg(long, default_value = "sha256")]
     hash: Hash,
-    /// PEM file with the peer's public key (ecdh, ecdh-x963)
+    /// PEM file with the peer's public key (ecdh, ecdh-x963; encapsulate, instead of --key)
     #[arg(
         long,
         value_name = "FILE",
@@ -41,6 +47,12 @@ pub(crate) struct Derivation {
     /// File with the salt (hkdf)
     #[arg(long, value_name = "FILE")]
     salt_file: Option<PathBuf>,
+    /// New file for the ciphertext (encapsulate)
+    #[arg(long, value_name = "FILE", required_if_eq("mechanism", "encapsulate"))]
+    ciphertext_out: Option<PathBuf>,
+    /// File with the ciphertext, as bytes or Base64 (decapsulate)
+    #[arg(long, value_name = "FILE", required_if_eq("mechanism", "decapsulate"))]
+    ciphertext_file: Option<PathBuf>,
     /// Type of the new key
     #[arg(long, default_value = "aes", value_enum)]
     key_type: KeyType,
@@ -65,21 +77,27 @@ enum Kdf {
     Counter,
     /// HKDF (RFC 5869)
     Hkdf,
+    /// ML-KEM encapsulation; the key is the beginning of the shared secret
+    Encapsulate,
+    /// ML-KEM decapsulation; the key is the beginning of the shared secret
+    Decapsulate,
 }
 
 impl Kdf {
+    /// Returns `None` for ML-KEM, which `DeriveKey` lacks.
     fn mechanism<'a>(
         self,
         hash: Hash,
         peer: &'a [u8],
         info: &'a [u8],
         salt: &'a [u8],
-    ) -> DeriveMechanism<'a> {
+    ) -> Option<DeriveMechanism<'a>> {
         match self {
-            Self::Ecdh => DeriveMechanism::Ecdh { peer },
-            Self::EcdhX963 => DeriveMechanism::EcdhX963 { peer, hash, info },
-            Self::Counter => DeriveMechanism::CounterKdf { hash, fixed_input: info },
-            Self::Hkdf => DeriveMechanism::Hkdf { hash, salt, info },
+            Self::Ecdh => Some(DeriveMechanism::Ecdh { peer }),
+            Self::EcdhX963 => Some(DeriveMechanism::EcdhX963 { peer, hash, info }),
+            Self::Counter => Some(DeriveMechanism::CounterKdf { hash, fixed_input: info }),
+            Self::Hkdf => Some(DeriveMechanism::Hkdf { hash, salt, info }),
+            Self::Encapsulate | Self::Decapsulate => None,
         }
     }
 }
@@ -92,6 +110,55 @@ enum KeyType {
 
 impl Derivation {
     pub(super) fn run(&self, engine: &UserClient) -> Result<Output, CliError> {
+        let has_kdf_input = self.info_file.is_some() || self.salt_file.is_some();
+        match (self.mechanism, &self.ciphertext_out, &self.ciphertext_file) {
+            (Kdf::Encapsulate | Kdf::Decapsulate, ..) if has_kdf_input => {
+                Err(usage("ML-KEM uses neither --info-file nor --salt-file"))
+            }
+            (Kdf::Encapsulate, Some(out), None) => self.encapsulate(engine, out),
+            (Kdf::Decapsulate, None, Some(file)) => self.decapsulate(engine, file),
+            (_, None, None) => self.derive(engine),
+            _ => Err(wrong_ciphertext_option()),
+        }
+    }
+
+    fn encapsulate(&self, engine: &UserClient, out: &Path) -> Result<Output, CliError> {
+        let file = CiphertextFile::new(out)?;
+        let recipient = Recipient::find(engine, self.key.as_ref(), self.peer_key.as_deref())?;
+        let request = EncapsulateKey {
+            idempotency_key: idempotency_key()?,
+            recipient: recipient.as_request(),
+            algorithm: self.algorithm()?,
+            template: self.new.template(),
+        };
+        let created = self.new.create_with_details(engine, KeySource::Encapsulate(request))?;
+        let ciphertext = created.public.attribute(CIPHERTEXT_ATTRIBUTE).unwrap_or_default();
+        let text = BASE64.encode(ciphertext);
+        let output = describe_new_key(&created.key.info).with("ciphertext", text.clone().into());
+        // The key exists by now, and is useless without its ciphertext.
+        Ok(match file.save(ciphertext) {
+            Ok(()) => output,
+            Err(failure) => output
+                .note(format!("hsm: {failure}; this is the ciphertext:\n{text}"))
+                .partly_failed(),
+        })
+    }
+
+    fn decapsulate(&self, engine: &UserClient, file: &Path) -> Result<Output, CliError> {
+        let ciphertext = &encapsulation::read_ciphertext(file)?;
+        let key = engine.find(self.key()?)?;
+        let request = DeriveExtended {
+            idempotency_key: idempotency_key()?,
+            key: key.id,
+            mechanism: DeriveAlgorithm::MlKem { ciphertext },
+            algorithm: self.algorithm()?,
+            template: self.new.template(),
+        };
+        let created = self.new.create(engine, KeySource::DeriveExtended(request))?;
+        Ok(encapsulation::with_rotation_note(describe_new_key(&created), &key))
+    }
+
+    fn derive(&self, engine: &UserClient) -> Result<Output, CliError> {
         let read = |path: &Option<PathBuf>| {
             path.as_deref().map_or(Ok(Vec::new()), |path| file::read(path, MAX_INFO_LEN))
         };
@@ -100,7 +167,8 @@ impl Derivation {
         let peer =
             self.peer_key.as_deref().map(signer::read_public).transpose()?.unwrap_or_default();
         let mechanism = self.mechanism.mechanism(self.hash, &peer, &info, &salt);
-        let key = engine.find(&self.key)?.id;
+        let mechanism = mechanism.ok_or_else(wrong_ciphertext_option)?;
+        let key = engine.find(self.key()?)?.id;
         let request = DeriveKey {
             idempotency_key: idempotency_key()?,
             key,
@@ -109,6 +177,10 @@ impl Derivation {
             template: self.new.template(),
         };
         Ok(describe_new_key(&self.new.create(engine, KeySource::Derive(request))?))
+    }
+
+    fn key(&self) -> Result<&KeyArgument, CliError> {
+        self.key.as_ref().ok_or_else(|| usage("this mechanism requires --key"))
     }
 
     fn algorithm(&self) -> Result<KeyAlgorithm, CliError> {
@@ -124,6 +196,16 @@ impl Derivation {
     }
 }
 
+fn wrong_ciphertext_option() -> CliError {
+    usage(
+        "--ciphertext-out belongs to --mechanism encapsulate, and --ciphertext-file to decapsulate",
+    )
+}
+
+fn usage(problem: &str) -> CliError {
+    CliError::Usage(problem.to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -133,7 +215,7 @@ mod tests {
         let hashes = Hash::ALL.into_iter();
         let offered: Vec<_> = hashes
             .flat_map(|hash| Kdf::value_variants().iter().map(move |kdf| (hash, kdf)))
-            .map(|(hash, kdf)| kdf.mechanism(hash, &[], &[], &[]))
+            .filter_map(|(hash, kdf)| kdf.mechanism(hash, &[], &[], &[]))
             .collect();
         assert!(DeriveMechanism::all().all(|mechanism| offered.contains(&mechanism)));
     }

@@ -38,6 +38,11 @@ pub(crate) struct CryptoResult<'a> {
 }
 
 impl OutputFile {
+    /// Returns the options for a file that is never replaced.
+    pub(crate) fn from_path(path: &Path) -> Self {
+        Self { out: Some(path.to_owned()), force: false }
+    }
+
     /// Checks that the result can be written, before the engine does any work or consumes an
     /// approval.
     pub(crate) fn check(&self) -> Result<(), CliError> {

@@ -5,9 +5,9 @@ use std::path::Path;
 use clap::{Args, Subcommand, ValueEnum};
 use keycore_files::shell_path;
 use keycore_wire::{
-    Attribute, AttributeTemplate, Attributes, CreateKey, Hash, KeyAlgorithm, KeyInfo, KeyLabel,
-    KeyOptions, KeySource, KeyTemplate, KeyType, MAX_GENERIC_SECRET, PlainKey, UnwrapFamily,
-    UserName,
+    Attribute, AttributeTemplate, Attributes, CreateKey, Hash, KeyAlgorithm, KeyDetails, KeyInfo,
+    KeyLabel, KeyOptions, KeySource, KeyTemplate, KeyType, MAX_GENERIC_SECRET, PlainKey,
+    UnwrapFamily, UserName,
 };
 
 use super::flag::Flag;
@@ -47,6 +47,15 @@ pub(crate) enum Pair {
         /// Parameter set
         #[arg(long, default_value = "65", value_enum)]
         parameter_set: ParameterSet,
+        #[command(flatten)]
+        new: NewKey,
+    },
+    /// ML-KEM (FIPS 203), which is a post-quantum key encapsulation mechanism
+    #[command(mut_arg("usage", |usage| usage.default_value("encrypt")))]
+    MlKem {
+        /// Parameter set
+        #[arg(long, default_value = "768", value_enum)]
+        parameter_set: KemParameterSet,
         #[command(flatten)]
         new: NewKey,
     },
@@ -108,6 +117,16 @@ pub(crate) enum ParameterSet {
 }
 
 #[derive(Clone, Copy, ValueEnum)]
+pub(crate) enum KemParameterSet {
+    #[value(name = "512")]
+    MlKem512,
+    #[value(name = "768")]
+    MlKem768,
+    #[value(name = "1024")]
+    MlKem1024,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
 pub(crate) enum AesLength {
     #[value(name = "16")]
     Bytes16,
@@ -130,7 +149,7 @@ pub(crate) enum Form {
 pub(crate) enum Usage {
     /// Signs and verifies; authenticates, if it is a secret key
     Sign,
-    /// Encrypts and decrypts data
+    /// Encrypts and decrypts data; encapsulates and decapsulates, if it is an ML-KEM key
     Encrypt,
     /// Signs, verifies, encrypts and decrypts with one RSA key; only where the engine's
     /// configuration allows it (rsa-sign-and-decrypt)
@@ -218,6 +237,14 @@ impl Pair {
                     ParameterSet::MlDsa44 => KeyAlgorithm::MlDsa44,
                     ParameterSet::MlDsa65 => KeyAlgorithm::MlDsa65,
                     ParameterSet::MlDsa87 => KeyAlgorithm::MlDsa87,
+                },
+                new,
+            ),
+            Self::MlKem { parameter_set, new } => (
+                match parameter_set {
+                    KemParameterSet::MlKem512 => KeyAlgorithm::MlKem512,
+                    KemParameterSet::MlKem768 => KeyAlgorithm::MlKem768,
+                    KemParameterSet::MlKem1024 => KeyAlgorithm::MlKem1024,
                 },
                 new,
             ),
@@ -424,19 +451,25 @@ impl NewKey {
             KeySource::Generate(request) if !self.has_options() => engine.call(request),
             KeySource::Import(request) if !self.has_options() => engine.call(request),
             KeySource::Derive(request) if !self.has_options() => engine.call(request),
-            _ => {
-                let usage = self.with.iter().filter_map(|flag| flag.option()).collect();
-                let mut options = KeyOptions { usage, ..KeyOptions::default() };
-                if let Some(family) = self.unwrap_family {
-                    check_can_have_family(&source)?;
-                    options.restrictions =
-                        family.restrict(&options.restrictions).unwrap_or_default();
-                    // Only the engine parses an imported key.
-                    options.expected.key_type = Some(KeyType::Rsa);
-                }
-                Ok(engine.call(&CreateKey { source, options })?.key.info)
-            }
+            _ => Ok(self.create_with_details(engine, source)?.key.info),
         }
+    }
+
+    /// Creates the key with `CreateKey`, and returns it with its metadata.
+    pub(crate) fn create_with_details(
+        &self,
+        engine: &UserClient,
+        source: KeySource<'_>,
+    ) -> Result<KeyDetails, CliError> {
+        let usage = self.with.iter().filter_map(|flag| flag.option()).collect();
+        let mut options = KeyOptions { usage, ..KeyOptions::default() };
+        if let Some(family) = self.unwrap_family {
+            check_can_have_family(&source)?;
+            options.restrictions = family.restrict(&options.restrictions).unwrap_or_default();
+            // Only the engine parses an imported key.
+            options.expected.key_type = Some(KeyType::Rsa);
+        }
+        engine.call(&CreateKey { source, options })
     }
 
     pub(crate) fn template(&self) -> KeyTemplate {

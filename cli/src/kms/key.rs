@@ -205,8 +205,8 @@ fn adopt(
     if KeySpec::from_key(&key.current).is_none() || key.current.quorum_usage > 1 {
         return Err(error_with_advice(
             "KMS does not support this kind of key",
-            "use AES-256 that encrypts, a key pair that signs, RSA that encrypts, or a secret of \
-             28, 32, 48 or 64 bytes that signs, without a quorum for its use",
+            "use AES-256 that encrypts, a key pair that signs, RSA or ML-KEM that encrypts, or a \
+             secret of 28, 32, 48 or 64 bytes that signs, without a quorum for its use",
         ));
     }
     // Transit ciphertexts refer to versions by number, which would shift if an old one were

@@ -22,6 +22,7 @@ mod cipher;
 mod conditions;
 mod data_keys;
 mod empty_lists;
+mod encapsulation;
 mod import;
 mod keys;
 mod parameters;
@@ -39,13 +40,14 @@ use validation::Parameters;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// Parameters that are copied verbatim to the audit log. None is secret.
-const AUDITED_PARAMETERS: [&str; 30] = [
+const AUDITED_PARAMETERS: [&str; 31] = [
     "AliasName",
     "BypassPolicyLockoutSafetyCheck",
     "Description",
     "DestinationEncryptionContext",
     "DestinationKeyId",
     "DryRun",
+    "EncapsulationAlgorithm",
     "EncryptionAlgorithm",
     "EncryptionContext",
     "ExpirationModel",
@@ -126,6 +128,9 @@ operations! {
         [KeyId Message SigningAlgorithm Signature] [MessageType GrantTokens DryRun];
     Use GenerateMac signing::generate_mac [KeyId Message MacAlgorithm] [GrantTokens DryRun];
     Use VerifyMac signing::verify_mac [KeyId Message MacAlgorithm Mac] [GrantTokens DryRun];
+    Use Encapsulate encapsulation::encapsulate [KeyId EncapsulationAlgorithm] [GrantTokens DryRun];
+    Use Decapsulate encapsulation::decapsulate
+        [KeyId SharedSecretCiphertextBlob EncapsulationAlgorithm] [GrantTokens DryRun];
 
     Change CreateKey keys::create
         [] [Description KeySpec CustomerMasterKeySpec KeyUsage Origin MultiRegion Tags

@@ -4,13 +4,13 @@
 use aws_lc_rs::agreement::{self, UnparsedPublicKey, X25519};
 use aws_lc_rs::error::Unspecified;
 use aws_lc_rs::kem::{DecapsulationKey, EncapsulationKey, ML_KEM_768};
-use keycore_evp::MlKem768KeyPair;
-use keycore_wire::HashAlgorithm;
+use keycore_evp::MlKemKeyPair;
+use keycore_wire::{HashAlgorithm, KeyAlgorithm};
 use zeroize::Zeroizing;
 
-pub(crate) const ML_KEM_PUBLIC_LEN: usize = MlKem768KeyPair::PUBLIC_LEN;
+pub(crate) const ML_KEM_PUBLIC_LEN: usize = 1184;
 const ML_KEM_CIPHERTEXT_LEN: usize = 1088;
-const ML_KEM_SEED_LEN: usize = 64;
+const ML_KEM_SEED_LEN: usize = MlKemKeyPair::SEED_LEN;
 const X25519_LEN: usize = 32;
 
 /// Length of a ciphertext: that of ML-KEM, followed by an ephemeral X25519 public key.
@@ -33,11 +33,13 @@ impl PrivateKey {
         keycore_evp::shake256(seed, &mut expanded).map_err(|_| Unspecified)?;
         let (ml_kem_seed, x25519) =
             expanded.split_first_chunk::<ML_KEM_SEED_LEN>().ok_or(Unspecified)?;
-        let pair = MlKem768KeyPair::from_seed(ml_kem_seed).map_err(|_| Unspecified)?;
+        let pair = MlKemKeyPair::from_seed(KeyAlgorithm::MlKem768, ml_kem_seed)
+            .map_err(|_| Unspecified)?;
         let ml_kem = DecapsulationKey::new(&ML_KEM_768, &pair.private)?;
         let x25519 = agreement::PrivateKey::from_private_key(&X25519, x25519)?;
         let x25519_public = x25519.compute_public_key()?.as_ref().try_into()?;
-        Ok(Self { ml_kem, x25519, ml_kem_public: pair.public, x25519_public })
+        let ml_kem_public = pair.public.as_slice().try_into()?;
+        Ok(Self { ml_kem, x25519, ml_kem_public, x25519_public })
     }
 
     /// Returns the shared secret. A ciphertext for another key gives a different secret, and no

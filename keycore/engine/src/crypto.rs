@@ -8,6 +8,7 @@ pub(crate) mod hash;
 mod low_s;
 pub(crate) mod material;
 pub(crate) mod mechanism;
+pub(crate) mod ml_kem;
 pub(crate) mod password;
 pub(crate) mod private_key;
 pub(crate) mod public_key;

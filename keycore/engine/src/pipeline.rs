@@ -666,6 +666,12 @@ fn execute(
         }
         Request::AgreeSecret(agree) => exchange::agree(context, permission, &agree.into(), audit),
         Request::AgreeExtended(agree) => exchange::agree(context, permission, agree, audit),
+        Request::Encapsulate(encapsulate) => {
+            exchange::encapsulate(context, permission, encapsulate.recipient, audit)
+        }
+        Request::Decapsulate(decapsulate) => {
+            exchange::agree(context, permission, &decapsulate.into(), audit)
+        }
         Request::DecryptOaep(decrypt) => crypto::decrypt_oaep(context, permission, decrypt, audit),
         Request::ListPublicObjects(list) => {
             audit.reply(list, public_objects::list(engine, list, peer))

@@ -36,6 +36,7 @@ mod entropy;
 mod hashes;
 mod known_answer;
 mod library;
+mod post_quantum;
 mod signatures;
 
 use entropy::EntropyHealth;
@@ -66,6 +67,7 @@ pub(crate) fn all() -> impl Iterator<Item = &'static KnownAnswer> {
         ciphers::CIPHERS,
         derivations::DERIVATIONS,
         signatures::SIGNATURES,
+        if cfg!(feature = "fips") { &[] } else { post_quantum::POST_QUANTUM },
         entropy::GENERATOR,
     ]
     .into_iter()

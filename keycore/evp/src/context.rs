@@ -14,7 +14,7 @@ const ED25519_KEY_LEN: usize = 32;
 const ED25519_SIGNATURE_LEN: usize = 64;
 
 /// Length of an ML-DSA-87 signature, in bytes.
-const MAX_SIGNATURE_LEN: usize = 4627;
+pub(crate) const MAX_SIGNATURE_LEN: usize = 4627;
 
 /// The type of `EVP_DigestSignInit` and `EVP_DigestVerifyInit`.
 type Init = unsafe extern "C" fn(
@@ -124,7 +124,7 @@ fn read_ed25519(
     get: unsafe extern "C" fn(*const sys::EVP_PKEY, *mut u8, *mut usize) -> c_int,
     out: &mut [u8],
 ) -> Result<(), Failed> {
-    check_type(key, sys::EVP_PKEY_ED25519)?;
+    key.check_type(sys::EVP_PKEY_ED25519)?;
     let mut length = out.len();
     // SAFETY: the key is valid, and the length is that of the slice.
     check(unsafe { get(key.as_ptr(), out.as_mut_ptr(), &raw mut length) })
@@ -137,7 +137,7 @@ fn with_ml_dsa(
     context: &[u8],
     run: impl FnOnce(*mut sys::EVP_MD_CTX) -> c_int,
 ) -> Result<(), Failed> {
-    check_type(key, sys::EVP_PKEY_PQDSA)?;
+    key.check_type(sys::EVP_PKEY_PQDSA)?;
     let mut settings = ptr::null_mut();
     // SAFETY: the key is valid. `settings` belongs to the operation, and is used only if `init` has
     // set it. The length is that of the slice.
@@ -156,9 +156,4 @@ fn with_ml_dsa(
         sys::EVP_MD_CTX_free(operation);
         result
     }
-}
-
-fn check_type(key: &Key, expected: c_int) -> Result<(), Failed> {
-    // SAFETY: the key is valid.
-    if unsafe { sys::EVP_PKEY_id(key.as_ptr()) } == expected { Ok(()) } else { Err(Failed) }
 }

@@ -1,5 +1,6 @@
 //! Private and public keys in AWS-LC.
 
+use core::ffi::c_int;
 use core::mem::MaybeUninit;
 use core::ops::RangeInclusive;
 
@@ -33,6 +34,12 @@ impl Key {
     /// Returns the key for a call into AWS-LC. It is valid while `self` lives.
     pub(crate) fn as_ptr(&self) -> *mut sys::EVP_PKEY {
         self.0
+    }
+
+    /// Fails unless the key has this type, one of `EVP_PKEY_…`.
+    pub(crate) fn check_type(&self, expected: c_int) -> Result<(), Failed> {
+        // SAFETY: the key is valid.
+        if unsafe { sys::EVP_PKEY_id(self.0) } == expected { Ok(()) } else { Err(Failed) }
     }
 
     /// Returns the RSA key inside, which is valid while `self` lives.

@@ -4,6 +4,8 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::der;
+
 /// A code that this version does not know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("unknown {kind} {code:#06x}")]
@@ -14,6 +16,9 @@ pub struct UnknownCode {
 
 /// Maximum length of a generic secret, in bytes.
 pub const MAX_GENERIC_SECRET: u16 = 512;
+
+/// Length of an ML-KEM shared secret, in bytes.
+pub const ML_KEM_SECRET_LEN: u16 = 32;
 
 /// Type and size of a key. There is no P-224, because aws-lc-rs does not support it, and no 3DES,
 /// because NIST withdrew it (SP 800-131A).
@@ -50,6 +55,12 @@ pub enum KeyAlgorithm {
     /// A secret of the given length, 1 to [`MAX_GENERIC_SECRET`] bytes, for HMAC and key
     /// derivation.
     GenericSecret(u16),
+    /// ML-KEM-512 (FIPS 203).
+    MlKem512,
+    /// ML-KEM-768 (FIPS 203).
+    MlKem768,
+    /// ML-KEM-1024 (FIPS 203).
+    MlKem1024,
 }
 
 /// PKCS#11's object class.
@@ -62,7 +73,7 @@ pub enum KeyClass {
 }
 
 impl KeyAlgorithm {
-    /// All key pair algorithms, in declaration order.
+    /// The key pairs that can sign, in declaration order.
     pub const PAIRS: [Self; 11] = [
         Self::Rsa2048,
         Self::Rsa3072,
@@ -91,9 +102,16 @@ impl KeyAlgorithm {
     /// The AES keys.
     pub const AES: [Self; 3] = [Self::Aes128, Self::Aes192, Self::Aes256];
 
+    /// The ML-KEM key pairs. Their usage `encrypt` encapsulates, and `decrypt` decapsulates.
+    pub const ML_KEM: [Self; 3] = [Self::MlKem512, Self::MlKem768, Self::MlKem1024];
+
     /// Returns every algorithm. Generic secrets are represented by one of 32 bytes.
     pub fn all() -> impl Iterator<Item = Self> {
-        Self::PAIRS.into_iter().chain(Self::AES).chain([Self::GenericSecret(32)])
+        Self::PAIRS
+            .into_iter()
+            .chain(Self::AES)
+            .chain([Self::GenericSecret(32)])
+            .chain(Self::ML_KEM)
     }
 
     /// Returns the name that the command line and the configuration use. The length of a generic
@@ -115,6 +133,9 @@ impl KeyAlgorithm {
             Self::Aes192 => "aes-192",
             Self::Aes256 => "aes-256",
             Self::GenericSecret(_) => "generic-secret",
+            Self::MlKem512 => "ml-kem-512",
+            Self::MlKem768 => "ml-kem-768",
+            Self::MlKem1024 => "ml-kem-1024",
         }
     }
 
@@ -149,13 +170,43 @@ impl KeyAlgorithm {
         matches!(self, Self::MlDsa44 | Self::MlDsa65 | Self::MlDsa87)
     }
 
+    /// Whether it is ML-KEM.
+    pub fn is_ml_kem(self) -> bool {
+        Self::ML_KEM.contains(&self)
+    }
+
+    /// Returns the ML-KEM parameter set with this object identifier.
+    pub fn from_ml_kem_oid(oid: &[u8]) -> Option<Self> {
+        Self::ML_KEM.into_iter().find(|algorithm| algorithm.ml_kem_oid() == Some(oid))
+    }
+
+    /// Returns the object identifier of an ML-KEM parameter set.
+    pub fn ml_kem_oid(self) -> Option<&'static [u8]> {
+        match self {
+            Self::MlKem512 => Some(der::ML_KEM_512),
+            Self::MlKem768 => Some(der::ML_KEM_768),
+            Self::MlKem1024 => Some(der::ML_KEM_1024),
+            _ => None,
+        }
+    }
+
+    /// Returns the length of an ML-KEM ciphertext, in bytes.
+    pub fn ml_kem_ciphertext_len(self) -> Option<usize> {
+        match self {
+            Self::MlKem512 => Some(768),
+            Self::MlKem768 => Some(1088),
+            Self::MlKem1024 => Some(1568),
+            _ => None,
+        }
+    }
+
     /// Whether it is AES.
     pub fn is_aes(self) -> bool {
         Self::AES.contains(&self)
     }
 
-    /// Returns the schemes that a key of this algorithm can sign with, best first. A secret key has
-    /// none.
+    /// Returns the schemes that a key of this algorithm can sign with, best first. Secret keys and
+    /// ML-KEM keys have none.
     pub fn schemes(self) -> &'static [SignatureScheme] {
         use SignatureScheme::{
             EcdsaP256Sha256, EcdsaP384Sha384, EcdsaP521Sha512, EcdsaSecp256k1Sha256, Ed25519,
@@ -180,6 +231,7 @@ impl KeyAlgorithm {
             Self::MlDsa65 => &[MlDsa65],
             Self::MlDsa87 => &[MlDsa87],
             Self::Aes128 | Self::Aes192 | Self::Aes256 | Self::GenericSecret(_) => &[],
+            Self::MlKem512 | Self::MlKem768 | Self::MlKem1024 => &[],
         }
     }
 }

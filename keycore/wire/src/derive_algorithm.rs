@@ -4,8 +4,12 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::attribute::Attribute;
 use crate::mechanism::DeriveMechanism;
 use crate::sign_algorithm::{HashAlgorithm, SignAlgorithm};
+
+/// The name of encapsulation and decapsulation, in audit records and in restrictions.
+pub const ML_KEM_MECHANISM: &str = "ml-kem";
 
 /// A key derivation algorithm, with all its parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,9 +66,25 @@ pub enum DeriveAlgorithm<'a> {
         #[serde(borrow, with = "serde_bytes")]
         info: &'a [u8],
     },
+    /// ML-KEM decapsulation (FIPS 203). The key is the leftmost bytes of the shared secret.
+    ///
+    /// A ciphertext for another key gives an unrelated secret, and no error (implicit rejection).
+    MlKem {
+        /// The ciphertext.
+        #[serde(borrow, with = "serde_bytes")]
+        ciphertext: &'a [u8],
+    },
 }
 
 impl<'a> DeriveAlgorithm<'a> {
+    /// Returns the usage that the key needs.
+    pub fn usage(self) -> Attribute {
+        match self {
+            Self::MlKem { .. } => Attribute::Decrypt,
+            _ => Attribute::Derive,
+        }
+    }
+
     /// Returns the same algorithm as a [`DeriveMechanism`], if there is one.
     pub fn basic(self) -> Option<DeriveMechanism<'a>> {
         match self {
@@ -103,6 +123,7 @@ impl fmt::Display for DeriveAlgorithm<'_> {
             Self::CounterKdf { prf, .. } => write!(f, "sp800-108-counter-{prf}"),
             Self::Hkdf { hash, extract: true, .. } => write!(f, "hkdf-{hash}"),
             Self::Hkdf { hash, extract: false, .. } => write!(f, "hkdf-expand-{hash}"),
+            Self::MlKem { .. } => f.write_str(ML_KEM_MECHANISM),
         }
     }
 }

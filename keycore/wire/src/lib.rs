@@ -33,9 +33,11 @@ mod usage_option;
 mod wipe;
 mod wrap_algorithm;
 
-pub use algorithm::{KeyAlgorithm, KeyClass, MAX_GENERIC_SECRET, SignatureScheme, UnknownCode};
+pub use algorithm::{
+    KeyAlgorithm, KeyClass, MAX_GENERIC_SECRET, ML_KEM_SECRET_LEN, SignatureScheme, UnknownCode,
+};
 pub use attribute::{Attribute, AttributeTemplate, Attributes, UnknownAttribute};
-pub use derive_algorithm::DeriveAlgorithm;
+pub use derive_algorithm::{DeriveAlgorithm, ML_KEM_MECHANISM};
 pub use given_name::{GivenId, GivenLabel, GivenNameTooLong, MAX_GIVEN_NAME};
 pub use ids::{
     CertificateSha256, ClientProcess, ClusterId, IdempotencyKey, KeyId, ObjectId, QuorumTokenId,
@@ -58,7 +60,7 @@ pub use refusal::{Blame, Refusal, RefusalCode};
 pub use restrictions::{KeyRestrictions, KeyType, MAX_ALLOWED_MECHANISMS};
 pub use secret::Secret;
 pub use session::{Role, UnixMillis};
-pub use sign_algorithm::{HashAlgorithm, SignAlgorithm};
+pub use sign_algorithm::{HashAlgorithm, ML_DSA_MU_LEN, SignAlgorithm};
 pub use usage_option::UsageOption;
 pub use wipe::{WipedVec, wipe_slice, wipe_vec};
 pub use wrap_algorithm::{AES_KW_PKCS5, Oaep, WrapAlgorithm};

@@ -488,7 +488,7 @@ mod tests {
 
     #[test]
     fn every_scheme_is_a_mechanism_of_its_algorithm() {
-        for algorithm in KeyAlgorithm::all() {
+        for algorithm in KeyAlgorithm::all().filter(|algorithm| !algorithm.is_ml_kem()) {
             let mut schemes = algorithm.schemes().iter();
             assert!(
                 schemes.all(|scheme| scheme.mechanism().supports_key(algorithm)),

@@ -59,6 +59,7 @@ pub enum KeyType {
     MlDsa,
     Aes,
     GenericSecret,
+    MlKem,
 }
 
 impl From<KeyAlgorithm> for KeyType {
@@ -71,6 +72,7 @@ impl From<KeyAlgorithm> for KeyType {
             Algorithm::MlDsa44 | Algorithm::MlDsa65 | Algorithm::MlDsa87 => Self::MlDsa,
             Algorithm::Aes128 | Algorithm::Aes192 | Algorithm::Aes256 => Self::Aes,
             Algorithm::GenericSecret(_) => Self::GenericSecret,
+            Algorithm::MlKem512 | Algorithm::MlKem768 | Algorithm::MlKem1024 => Self::MlKem,
         }
     }
 }

@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 use crate::algorithm::KeyAlgorithm;
 use crate::mechanism::{EcdsaEncoding, Hash, SignMechanism};
 
+/// Length of ML-DSA's message representative mu, in bytes.
+pub const ML_DSA_MU_LEN: usize = 64;
+
 /// A hash function of FIPS 180-4 or FIPS 202.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "each is named after its function")]
@@ -117,6 +120,9 @@ pub enum SignAlgorithm {
     Ed25519Ph(u8),
     /// ML-DSA, pure. The data begins with a context of this length.
     MlDsaCtx(u8),
+    /// ML-DSA of the message representative mu (FIPS 204, algorithm 7), which the caller has
+    /// computed from the public key, a context and the message. Requests mark it as `prehashed`.
+    MlDsaMu,
 }
 
 impl SignAlgorithm {
@@ -134,7 +140,8 @@ impl SignAlgorithm {
             | Self::RsaPssMgf1 { .. }
             | Self::Ed25519Ctx(_)
             | Self::Ed25519Ph(_)
-            | Self::MlDsaCtx(_) => None,
+            | Self::MlDsaCtx(_)
+            | Self::MlDsaMu => None,
             Self::Ecdsa(hash, encoding) => Some(SignMechanism::Ecdsa(hash.basic()?, encoding)),
             Self::Ed25519 => Some(SignMechanism::Ed25519),
             Self::MlDsa => Some(SignMechanism::MlDsa),
@@ -151,7 +158,7 @@ impl SignAlgorithm {
             Self::Ed25519 | Self::Ed25519Ctx(_) | Self::Ed25519Ph(_) => {
                 key == KeyAlgorithm::Ed25519
             }
-            Self::MlDsa | Self::MlDsaCtx(_) => key.is_ml_dsa(),
+            Self::MlDsa | Self::MlDsaCtx(_) | Self::MlDsaMu => key.is_ml_dsa(),
             Self::Hmac(_) => matches!(key, KeyAlgorithm::GenericSecret(_)),
             Self::AesCmac => key.is_aes(),
         }
@@ -170,6 +177,7 @@ impl SignAlgorithm {
             | Self::MlDsa
             | Self::MlDsaCtx(_)
             | Self::Hmac(_)
+            | Self::MlDsaMu
             | Self::AesCmac => None,
         }
     }
@@ -204,6 +212,8 @@ impl fmt::Display for SignAlgorithm {
             Self::Ed25519Ctx(len) => write!(f, "ed25519-context-{len}"),
             Self::Ed25519Ph(len) => write!(f, "ed25519-ph-context-{len}"),
             Self::MlDsaCtx(len) => write!(f, "ml-dsa-context-{len}"),
+            // A key that is restricted to `ml-dsa` would allow a name with that prefix.
+            Self::MlDsaMu => f.write_str("external-mu-ml-dsa"),
         }
     }
 }

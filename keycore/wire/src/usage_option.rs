@@ -7,6 +7,7 @@ use core::str::FromStr;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::algorithm::KeyAlgorithm;
+use crate::attribute::{Attribute, Attributes};
 use crate::list::at_most;
 
 /// An extension of a key's usage. It is chosen when the key is created, and can only be removed.
@@ -14,7 +15,11 @@ use crate::list::at_most;
 pub enum UsageOption {
     /// An RSA key can also sign with SHA-1, for which collisions can be computed.
     Sha1Sign,
-    /// The ECDH shared secrets of an EC key can be read, and not only stored as keys.
+    /// The shared secrets of an EC or ML-KEM key can be read, and not only stored as keys.
+    ///
+    /// An unwrapped ML-KEM key gets the option only from an RSA key that has it too, and such an
+    /// RSA key never wraps. Otherwise an owner could add the option to a copy of an extractable
+    /// key.
     ReadableSecrets,
 }
 
@@ -30,11 +35,14 @@ impl UsageOption {
         }
     }
 
-    /// Whether keys of this algorithm can have the option.
-    pub fn supports_key(self, algorithm: KeyAlgorithm) -> bool {
+    /// Whether a new key with this algorithm and these attributes can have the option.
+    pub fn supports_key(self, algorithm: KeyAlgorithm, attributes: Attributes) -> bool {
         match self {
             Self::Sha1Sign => algorithm.is_rsa(),
-            Self::ReadableSecrets => algorithm.is_ec(),
+            Self::ReadableSecrets if algorithm.is_rsa() => {
+                attributes.has(Attribute::Unwrap) && !attributes.has(Attribute::Wrap)
+            }
+            Self::ReadableSecrets => algorithm.is_ec() || algorithm.is_ml_kem(),
         }
     }
 }

@@ -26,7 +26,7 @@ actions! {
     Encrypt Decrypt ReEncryptFrom ReEncryptTo GenerateRandom
     GenerateDataKey GenerateDataKeyWithoutPlaintext
     GenerateDataKeyPair GenerateDataKeyPairWithoutPlaintext
-    Sign Verify GetPublicKey GenerateMac VerifyMac
+    Sign Verify GetPublicKey GenerateMac VerifyMac Encapsulate Decapsulate
     CreateKey DescribeKey ListKeys UpdateKeyDescription
     EnableKey DisableKey ScheduleKeyDeletion CancelKeyDeletion
     EnableKeyRotation DisableKeyRotation GetKeyRotationStatus RotateKeyOnDemand ListKeyRotations
@@ -43,11 +43,9 @@ impl KmsAction {
         "ConnectCustomKeyStore",
         "CreateCustomKeyStore",
         "CreateGrant",
-        "Decapsulate",
         "DeleteCustomKeyStore",
         "DeriveSharedSecret",
         "DisconnectCustomKeyStore",
-        "Encapsulate",
         "GetKeyLastUsage",
         "ReplicateKey",
         "RetireGrant",

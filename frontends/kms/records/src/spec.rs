@@ -1,6 +1,6 @@
 //! Key specs and usages, with their names in the KMS and Transit APIs.
 
-use keycore_wire::{Attributes, KeyAlgorithm, KeyInfo};
+use keycore_wire::{Attributes, KeyAlgorithm, KeyInfo, UsageOption};
 
 /// The type and size of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub struct KeySpec {
 
 impl KeySpec {
     /// All supported specs.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 19] = [
         Self::new("SYMMETRIC_DEFAULT", Some("aes256-gcm96"), KeyAlgorithm::Aes256),
         Self::new("RSA_2048", Some("rsa-2048"), KeyAlgorithm::Rsa2048),
         Self::new("RSA_3072", Some("rsa-3072"), KeyAlgorithm::Rsa3072),
@@ -28,6 +28,9 @@ impl KeySpec {
         Self::new("ML_DSA_44", None, KeyAlgorithm::MlDsa44),
         Self::new("ML_DSA_65", None, KeyAlgorithm::MlDsa65),
         Self::new("ML_DSA_87", None, KeyAlgorithm::MlDsa87),
+        Self::new("ML_KEM_512", None, KeyAlgorithm::MlKem512),
+        Self::new("ML_KEM_768", None, KeyAlgorithm::MlKem768),
+        Self::new("ML_KEM_1024", None, KeyAlgorithm::MlKem1024),
         Self::new("HMAC_224", None, KeyAlgorithm::GenericSecret(28)),
         Self::new("HMAC_256", Some("hmac"), KeyAlgorithm::GenericSecret(32)),
         Self::new("HMAC_384", Some("hmac"), KeyAlgorithm::GenericSecret(48)),
@@ -55,12 +58,19 @@ impl KeySpec {
         self.algorithm == KeyAlgorithm::Aes256
     }
 
+    /// Returns the options that its keys need in the engines. A key that unwraps one needs them
+    /// too.
+    pub fn options(self) -> &'static [UsageOption] {
+        if self.algorithm.is_ml_kem() { &[UsageOption::ReadableSecrets] } else { &[] }
+    }
+
     /// Returns the possible usages; never empty. The Transit API creates keys with the first.
     pub fn usages(self) -> &'static [KeyUsage] {
         match self.algorithm {
             KeyAlgorithm::Aes256 => &[KeyUsage::Encrypt],
             KeyAlgorithm::GenericSecret(_) => &[KeyUsage::Mac],
             rsa if rsa.is_rsa() => &[KeyUsage::Sign, KeyUsage::Encrypt],
+            ml_kem if ml_kem.is_ml_kem() => &[KeyUsage::Encapsulate],
             _ => &[KeyUsage::Sign],
         }
     }
@@ -75,6 +85,8 @@ pub enum KeyUsage {
     Sign,
     /// Computes and verifies HMACs.
     Mac,
+    /// Encapsulates and decapsulates shared secrets.
+    Encapsulate,
 }
 
 impl KeyUsage {
@@ -84,13 +96,14 @@ impl KeyUsage {
             Self::Encrypt => "ENCRYPT_DECRYPT",
             Self::Sign => "SIGN_VERIFY",
             Self::Mac => "GENERATE_VERIFY_MAC",
+            Self::Encapsulate => "ENCAPSULATE_DECAPSULATE",
         }
     }
 
     /// Returns the corresponding key attributes in the engines.
     pub fn attributes(self) -> Attributes {
         match self {
-            Self::Encrypt => Attributes::ENCRYPT,
+            Self::Encrypt | Self::Encapsulate => Attributes::ENCRYPT,
             Self::Sign | Self::Mac => Attributes::SIGN,
         }
     }

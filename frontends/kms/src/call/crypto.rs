@@ -1,10 +1,11 @@
 //! Cryptographic operations. The engine audits each with the call's principal and parameters.
 
 use keycore_wire::{
-    Attribute, CipherMechanism, Ciphertext, DataKey, Decrypt, DecryptInContext, DecryptWithSubkey,
-    Encrypt, EncryptInContext, FindKey, GenerateDataKey, KeyId, KeySelector, MAX_RANDOM, Operation,
-    Random, ReEncrypt, ReEncryptFromSubkey, Secret, SignAlgorithm, SignData, SignExtended,
-    SignInContext, Signer, VerifyData, VerifyExtended, VerifyInContext,
+    Attribute, CipherMechanism, Ciphertext, DataKey, Decapsulate, Decrypt, DecryptInContext,
+    DecryptWithSubkey, Encapsulate, Encapsulation, Encrypt, EncryptInContext, FindKey,
+    GenerateDataKey, KemRecipient, KeyId, KeySelector, MAX_RANDOM, Operation, Random, ReEncrypt,
+    ReEncryptFromSubkey, Secret, SignAlgorithm, SignData, SignExtended, SignInContext, Signer,
+    VerifyData, VerifyExtended, VerifyInContext,
 };
 
 use super::Call;
@@ -83,6 +84,19 @@ impl Call<'_> {
         self.use_key(&GenerateDataKey { context, key, aad, length, with_plaintext }).await
     }
 
+    pub(crate) async fn encapsulate(&self, key: KeyId) -> Result<Encapsulation> {
+        let parameters = self.parameters();
+        let context = self.context(&parameters);
+        self.use_key(&Encapsulate { context, recipient: KemRecipient::Key(key) }).await
+    }
+
+    pub(crate) async fn decapsulate(&self, key: KeyId, ciphertext: &[u8]) -> Result<Secret> {
+        let parameters = self.parameters();
+        let context = self.context(&parameters);
+        let decapsulated = self.use_key(&Decapsulate { context, key, ciphertext }).await;
+        Ok(decapsulated.map_err(Error::no_retry_if_key_lacks_usage)?.bytes)
+    }
+
     /// Returns random bytes from the engines.
     pub(crate) async fn random(&self, length: usize) -> Result<Vec<u8>> {
         let mut bytes = Vec::with_capacity(length);
@@ -93,14 +107,14 @@ impl Call<'_> {
         Ok(bytes)
     }
 
-    pub(crate) async fn sign(&self, request: SignData<'_>) -> Result<Vec<u8>> {
+    async fn sign(&self, request: SignData<'_>) -> Result<Vec<u8>> {
         let parameters = self.parameters();
         let context = self.context(&parameters);
         Ok(self.use_key(&SignInContext { context, request }).await?.bytes)
     }
 
     /// Returns whether `signature` is valid for `signed`.
-    pub(crate) async fn verify(&self, signed: SignData<'_>, signature: &[u8]) -> Result<bool> {
+    async fn verify(&self, signed: SignData<'_>, signature: &[u8]) -> Result<bool> {
         let SignData { key, mechanism, prehashed, data } = signed;
         let request =
             VerifyData { signer: Signer::Key(key), mechanism, prehashed, data, signature };

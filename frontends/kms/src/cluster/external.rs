@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hsm_kms_records::{ExternalKey, Fingerprint, ImportToken, KeyEntry, KeySpec, Uuid};
 use keycore_wire::{
-    Attribute, Attributes, Hash, IdempotencyKey, KeyAlgorithm, KeyForm, KeyId, KeyInfo,
+    Attribute, Attributes, Hash, IdempotencyKey, KeyAlgorithm, KeyForm, KeyId, KeyInfo, KeySource,
     KeyTemplate, SetUnwrapFamily, SignData, SignInContext, SignMechanism, UnixMillis, UnwrapFamily,
     UnwrapKey, WrapMechanism,
 };
@@ -56,7 +56,8 @@ impl Cluster<'_> {
         });
         record.await?;
         let usage = Attributes::of(&[Attribute::Unwrap]);
-        let wrapping_key = self.get_or_generate(token.label(), algorithm, usage).await?;
+        let wrapping_key =
+            self.get_or_generate_with(token.label(), algorithm, usage, key.spec.options()).await?;
         self.await_label(&token.label()).await?;
         // The family is fixed before the sender gets the public key, so that no other client of
         // the gateway's user can unwrap the sender's temporary key.
@@ -213,7 +214,11 @@ impl Cluster<'_> {
             wrapped: import.wrapped,
             template,
         };
-        self.send(&request).await
+        // The session key of `inspect` gets no options, because its type is not known yet.
+        if spec.options().is_empty() || !request.template.attributes.has(Attribute::Token) {
+            return self.send(&request).await;
+        }
+        self.create_with(KeySource::Unwrap(request), spec.options()).await
     }
 
     async fn update_external(

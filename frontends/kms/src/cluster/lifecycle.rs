@@ -8,10 +8,11 @@ use hsm_kms_records::{
     idempotency_key_of,
 };
 use keycore_wire::{
-    AddKeyVersion, Attribute, AttributeChange, Attributes, CipherMechanism, Decrypt,
+    AddKeyVersion, Attribute, AttributeChange, Attributes, CipherMechanism, CreateKey, Decrypt,
     DecryptInContext, DeleteKey, Encrypt, EncryptInContext, FindKey, GenerateKey, IdempotencyKey,
-    KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeySelector, KeyState, KeyTemplate, KeyVersions,
-    PublicKey, RotateAndKeep, RotateAndKeepUsable, SetAttribute, SetKeyState, StateChange,
+    KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeyOptions, KeySelector, KeySource, KeyState,
+    KeyTemplate, KeyVersions, PublicKey, RotateAndKeep, RotateAndKeepUsable, SetAttribute,
+    SetKeyState, StateChange, UsageOption,
 };
 
 use super::records::check_size;
@@ -84,11 +85,12 @@ impl Cluster<'_> {
     ) -> Result<Key> {
         check_size(&draft.creation().content)?;
         let id = draft.key.id;
-        let (label, algorithm, usage) = match draft.options.external {
-            Some(_) => (id.placeholder_label(), KeyAlgorithm::Aes256, Attributes::NONE),
-            None => (id.label(), spec.algorithm, usage),
+        let (label, algorithm, usage, options) = match draft.options.external {
+            Some(_) => (id.placeholder_label(), KeyAlgorithm::Aes256, Attributes::NONE, &[][..]),
+            None => (id.label(), spec.algorithm, usage, spec.options()),
         };
-        draft.key.first = self.get_or_generate(label.clone(), algorithm, usage).await?;
+        draft.key.first =
+            self.get_or_generate_with(label.clone(), algorithm, usage, options).await?;
         if let Err(error) = self.create(&draft).await {
             if error.kind == Kind::LimitReached {
                 self.delete_labelled(&label).await?;
@@ -325,12 +327,37 @@ impl Cluster<'_> {
         algorithm: KeyAlgorithm,
         usage: Attributes,
     ) -> Result<KeyId> {
+        self.get_or_generate_with(label, algorithm, usage, &[]).await
+    }
+
+    /// Like [`Self::get_or_generate`], for a key with options.
+    pub(super) async fn get_or_generate_with(
+        self,
+        label: KeyLabel,
+        algorithm: KeyAlgorithm,
+        usage: Attributes,
+        options: &[UsageOption],
+    ) -> Result<KeyId> {
         if let Some(key) = self.versions(&label, true).await? {
             return Ok(key.current.id);
         }
         let idempotency_key = idempotency_key_of(label.as_str());
         let template = KeyTemplate::new(label, usage);
-        Ok(self.send(&GenerateKey { idempotency_key, algorithm, template }).await?.id)
+        let request = GenerateKey { idempotency_key, algorithm, template };
+        if options.is_empty() {
+            return Ok(self.send(&request).await?.id);
+        }
+        Ok(self.create_with(KeySource::Generate(request), options).await?.id)
+    }
+
+    /// Creates a key with options, which `GenerateKey` and `UnwrapKey` have no field for.
+    pub(super) async fn create_with(
+        self,
+        source: KeySource<'_>,
+        options: &[UsageOption],
+    ) -> Result<KeyInfo> {
+        let options = KeyOptions { usage: options.to_vec(), ..KeyOptions::default() };
+        Ok(self.send(&CreateKey { source, options }).await?.key.info)
     }
 
     /// Encrypts and decrypts with a test key that is not addressable through any API.

@@ -2,9 +2,9 @@
 
 use hsm_kms_records::KeyUsage;
 use keycore_wire::EcdsaEncoding::Der;
-use keycore_wire::Hash::{self, Sha1, Sha224, Sha256, Sha384, Sha512};
-use keycore_wire::KeyAlgorithm;
-use keycore_wire::SignMechanism::{self, Ecdsa, Ed25519, Hmac, MlDsa, RsaPkcs1, RsaPss};
+use keycore_wire::HashAlgorithm::{Sha224, Sha256, Sha384, Sha512};
+use keycore_wire::SignAlgorithm::{self, Ecdsa, Ed25519, Hmac, MlDsa, RsaPkcs1, RsaPss};
+use keycore_wire::{Hash, KeyAlgorithm};
 use serde_json::{Value, json};
 
 use crate::cluster::Key;
@@ -12,24 +12,29 @@ use crate::error::{Kind, Result};
 
 pub(super) const SYMMETRIC: &str = "SYMMETRIC_DEFAULT";
 
+/// The only encapsulation algorithm.
+pub(super) const ML_KEM: &str = "ML_KEM";
+
 /// Returns the encryption algorithms of a key, with the OAEP hash for RSA.
 pub(super) fn for_encryption(key: &Key) -> &'static [(&'static str, Option<Hash>)] {
     match key.spec.is_symmetric() {
         true => &[(SYMMETRIC, None)],
-        false => &[("RSAES_OAEP_SHA_1", Some(Sha1)), ("RSAES_OAEP_SHA_256", Some(Sha256))],
+        false => {
+            &[("RSAES_OAEP_SHA_1", Some(Hash::Sha1)), ("RSAES_OAEP_SHA_256", Some(Hash::Sha256))]
+        }
     }
 }
 
 /// Returns the signing or MAC algorithms of a key. The order matters: cosign uses the first.
-pub(super) fn for_signing(key: &Key) -> &'static [(&'static str, SignMechanism)] {
+pub(super) fn for_signing(key: &Key) -> &'static [(&'static str, SignAlgorithm)] {
     match key.spec.algorithm {
         KeyAlgorithm::Rsa2048 | KeyAlgorithm::Rsa3072 | KeyAlgorithm::Rsa4096 => &[
             ("RSASSA_PKCS1_V1_5_SHA_256", RsaPkcs1(Sha256)),
             ("RSASSA_PKCS1_V1_5_SHA_384", RsaPkcs1(Sha384)),
             ("RSASSA_PKCS1_V1_5_SHA_512", RsaPkcs1(Sha512)),
-            ("RSASSA_PSS_SHA_256", RsaPss(Sha256)),
-            ("RSASSA_PSS_SHA_384", RsaPss(Sha384)),
-            ("RSASSA_PSS_SHA_512", RsaPss(Sha512)),
+            ("RSASSA_PSS_SHA_256", RsaPss { hash: Sha256, salt_len: 32 }),
+            ("RSASSA_PSS_SHA_384", RsaPss { hash: Sha384, salt_len: 48 }),
+            ("RSASSA_PSS_SHA_512", RsaPss { hash: Sha512, salt_len: 64 }),
         ],
         KeyAlgorithm::P256 | KeyAlgorithm::Secp256k1 => &[("ECDSA_SHA_256", Ecdsa(Sha256, Der))],
         KeyAlgorithm::P384 => &[("ECDSA_SHA_384", Ecdsa(Sha384, Der))],
@@ -62,6 +67,7 @@ pub(super) fn with_key_spec(key: &Key, mut reply: Value) -> Value {
         KeyUsage::Encrypt => ("EncryptionAlgorithms", names(for_encryption(key))),
         KeyUsage::Sign => ("SigningAlgorithms", names(for_signing(key))),
         KeyUsage::Mac => ("MacAlgorithms", names(for_signing(key))),
+        KeyUsage::Encapsulate => ("EncapsulationAlgorithms", vec![ML_KEM]),
     };
     reply[field] = json!(algorithms);
     reply["KeyUsage"] = key.usage.name().into();

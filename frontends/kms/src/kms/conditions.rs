@@ -24,6 +24,7 @@ pub(super) fn values(action: KmsAction, fields: Fields<'_>) -> Result<ConditionV
     };
     add(Key::BypassPolicyLockoutSafetyCheck, "BypassPolicyLockoutSafetyCheck", Value::Null);
     add(Key::DataKeyPairSpec, "KeyPairSpec", Value::Null);
+    add(Key::EncapsulationAlgorithm, "EncapsulationAlgorithm", Value::Null);
     add(Key::MacAlgorithm, "MacAlgorithm", Value::Null);
     add(Key::SigningAlgorithm, "SigningAlgorithm", Value::Null);
     add(Key::ValidTo, "ValidTo", Value::Null);

@@ -145,7 +145,7 @@ fn spec_and_usage(fields: Fields<'_>) -> Result<(KeySpec, KeyUsage)> {
         (_, None) => "KeySpec",
     };
     let spec = fields.choice(field, &KeySpec::ALL.map(|spec| (spec.name, spec)))?;
-    let usages = [KeyUsage::Encrypt, KeyUsage::Sign, KeyUsage::Mac];
+    let usages = [KeyUsage::Encrypt, KeyUsage::Sign, KeyUsage::Mac, KeyUsage::Encapsulate];
     let usage = fields.choice("KeyUsage", &usages.map(|usage| (usage.name(), usage)))?;
     let lacks_usage = fields.value("KeyUsage").is_none() && !spec.is_symmetric();
     if lacks_usage || !spec.usages().contains(&usage) {

@@ -2,11 +2,11 @@
 
 use data_encoding::BASE64;
 use hsm_kms_records::{KeyUsage, KmsAction};
-use keycore_wire::{Attribute, SignData, SignMechanism};
+use keycore_wire::{Attribute, ML_DSA_MU_LEN, SignAlgorithm};
 use serde_json::{Value, json};
 
 use super::{algorithms, parameters};
-use crate::call::Call;
+use crate::call::{Call, SignInput};
 use crate::cluster::Key;
 use crate::error::{Kind, Result};
 use crate::fields::{Fields, must_be};
@@ -58,7 +58,7 @@ impl Scheme {
     ) -> Result<Value> {
         let message = fields.blob("Message")?;
         let (_, request, mut reply) = self.prepare(call, action, fields, &message).await?;
-        reply[self.field] = BASE64.encode(&call.sign(request).await?).into();
+        reply[self.field] = BASE64.encode(&call.sign_with(request).await?).into();
         Ok(reply)
     }
 
@@ -69,7 +69,7 @@ impl Scheme {
         // The Transit API and `hsm` can rotate these keys, and a KMS signature or MAC names no
         // version.
         for version in key.versions_to_decrypt_or_verify() {
-            if call.verify(SignData { key: version, ..request }, &signature).await? {
+            if call.verify_with(SignInput { key: version, ..request }, &signature).await? {
                 reply[format!("{}Valid", self.field)] = true.into();
                 return Ok(reply);
             }
@@ -89,8 +89,8 @@ impl Scheme {
         action: KmsAction,
         fields: Fields<'_>,
         data: &'a [u8],
-    ) -> Result<(Key, SignData<'a>, Value)> {
-        let prehashed = fields.choice("MessageType", &[("RAW", false), ("DIGEST", true)])?;
+    ) -> Result<(Key, SignInput<'a>, Value)> {
+        let message_type = fields.choice("MessageType", &MESSAGE_TYPES)?;
         let algorithm = fields.string(self.algorithm_field)?;
         let key = parameters::key(call, action, fields).await?;
         let version = match action {
@@ -99,19 +99,50 @@ impl Scheme {
             }
             _ => key.usable_version(self.usage, Attribute::Verify)?,
         };
-        let mechanism = algorithms::find(&key, algorithms::for_signing(&key), algorithm)?;
-        if prehashed {
-            use SignMechanism::{Ecdsa, RsaPkcs1, RsaPss};
-            let (RsaPkcs1(hash) | RsaPss(hash) | Ecdsa(hash, _)) = mechanism else {
-                return Err(must_be("MessageType", format_args!("RAW for {algorithm}")));
-            };
-            if data.len() != hash.digest_len() {
-                let expected = format_args!("a digest of {} bytes", hash.digest_len());
-                return Err(must_be("Message", expected));
-            }
-        }
+        let basic = algorithms::find(&key, algorithms::for_signing(&key), algorithm)?;
+        let engine_algorithm = message_type.algorithm(basic, algorithm, data)?;
         parameters::stop_if_dry_run(fields)?;
         let reply = json!({ "KeyId": key.arn(), self.algorithm_field: algorithm });
-        Ok((key, SignData { key: version, mechanism, prehashed, data }, reply))
+        let prehashed = message_type != MessageType::Raw;
+        Ok((key, SignInput { key: version, algorithm: engine_algorithm, prehashed, data }, reply))
+    }
+}
+
+/// The meaning of `Message`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MessageType {
+    Raw,
+    Digest,
+    ExternalMu,
+}
+
+const MESSAGE_TYPES: [(&str, MessageType); 3] = [
+    ("RAW", MessageType::Raw),
+    ("DIGEST", MessageType::Digest),
+    ("EXTERNAL_MU", MessageType::ExternalMu),
+];
+
+impl MessageType {
+    /// Returns the engine's algorithm, if `data` is a valid input for the algorithm called `name`.
+    fn algorithm(self, basic: SignAlgorithm, name: &str, data: &[u8]) -> Result<SignAlgorithm> {
+        let (algorithm, length) = match (self, basic.prehash()) {
+            (Self::Raw, _) => return Ok(basic),
+            (Self::Digest, Some(hash)) => (basic, hash.digest_len()),
+            (Self::ExternalMu, _) if basic == SignAlgorithm::MlDsa => {
+                (SignAlgorithm::MlDsaMu, ML_DSA_MU_LEN)
+            }
+            (_, prehash) => {
+                let valid = match prehash {
+                    Some(_) => "RAW or DIGEST",
+                    None if basic == SignAlgorithm::MlDsa => "RAW or EXTERNAL_MU",
+                    None => "RAW",
+                };
+                return Err(must_be("MessageType", format_args!("{valid} for {name}")));
+            }
+        };
+        if data.len() != length {
+            return Err(must_be("Message", format_args!("a digest of {length} bytes")));
+        }
+        Ok(algorithm)
     }
 }

@@ -7,6 +7,7 @@ use core::ops::RangeInclusive;
 
 use serde_json::Value;
 
+use super::algorithms::ML_KEM;
 use crate::error::Result;
 use crate::fields::{Fields, missing, must_be};
 
@@ -58,9 +59,12 @@ impl Constraint {
         match name {
             "KeyId" | "SourceKeyId" | "DestinationKeyId" | "TargetKeyId" => Self::Text(1..=2048),
             "Plaintext" | "Message" => Self::Blob(4096),
-            "CiphertextBlob" | "Signature" | "Mac" | "ImportToken" | "EncryptedKeyMaterial" => {
-                Self::Blob(6144)
-            }
+            "CiphertextBlob"
+            | "SharedSecretCiphertextBlob"
+            | "Signature"
+            | "Mac"
+            | "ImportToken"
+            | "EncryptedKeyMaterial" => Self::Blob(6144),
             "EncryptionContext" | "SourceEncryptionContext" | "DestinationEncryptionContext" => {
                 Self::Context
             }
@@ -158,6 +162,7 @@ fn enumeration(name: &str) -> &'static [&'static str] {
         "EncryptionAlgorithm" | "SourceEncryptionAlgorithm" | "DestinationEncryptionAlgorithm" => {
             &["SYMMETRIC_DEFAULT RSAES_OAEP_SHA_1 RSAES_OAEP_SHA_256 SM2PKE"]
         }
+        "EncapsulationAlgorithm" => &[ML_KEM],
         "ExpirationModel" => &["KEY_MATERIAL_EXPIRES KEY_MATERIAL_DOES_NOT_EXPIRE"],
         "ImportType" => &["NEW_KEY_MATERIAL EXISTING_KEY_MATERIAL"],
         "IncludeKeyMaterial" => &["ALL_KEY_MATERIAL ROTATIONS_ONLY"],

@@ -48,4 +48,6 @@ pub use operations::Purpose;
 pub use output::{BufferLen, Output};
 pub use state::session::SessionData;
 pub use template::{Attribute, Template};
-pub use vendor::{CKM_CLOUDHSM_AES_GCM, CKM_CLOUDHSM_SP800_108_COUNTER_KDF};
+pub use vendor::{
+    CKM_CLOUDHSM_AES_GCM, CKM_CLOUDHSM_SP800_108_COUNTER_KDF, CKM_ML_DSA_EXTERNAL_MU,
+};

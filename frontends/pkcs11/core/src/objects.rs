@@ -68,7 +68,7 @@ pub(crate) struct Key {
     pub(crate) public: KeyMetadata,
     /// The options that extend its usage.
     pub(crate) usage: Vec<UsageOption>,
-    /// The value of a readable ECDH secret, in the process that derived it.
+    /// The value of a readable ECDH or ML-KEM secret, in the process that derived it.
     pub(crate) value: Option<Zeroizing<Vec<u8>>>,
 }
 

@@ -1,6 +1,10 @@
-//! Vendor-defined constants: the mechanisms of AWS CloudHSM, and this token's own attributes.
+//! Constants that PKCS#11 3.2 lacks: the mechanisms of AWS CloudHSM and of the next version, and
+//! this token's own attributes.
 
 use cryptoki_sys::{CK_ATTRIBUTE_TYPE, CK_MECHANISM_TYPE};
+
+/// ML-DSA of an external mu, from the draft of PKCS#11 3.3.
+pub const CKM_ML_DSA_EXTERNAL_MU: CK_MECHANISM_TYPE = 0x403c;
 
 /// The counter KDF of SP 800-108, with CloudHSM's parameter structures.
 pub const CKM_CLOUDHSM_SP800_108_COUNTER_KDF: CK_MECHANISM_TYPE = 0x8000_0001;

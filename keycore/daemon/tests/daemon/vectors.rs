@@ -7,6 +7,7 @@
 mod cavp;
 mod der;
 mod engine;
+mod ml_kem;
 mod table;
 mod wycheproof;
 

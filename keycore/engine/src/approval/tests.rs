@@ -47,7 +47,7 @@ fn every_approval_text_is_human_readable() {
         }
     }
     // This excludes changing another user's password, because the sample changes the user's own.
-    assert_eq!(approved, 54, "operations that need approvals");
+    assert_eq!(approved, 55, "operations that need approvals");
 }
 
 #[test]

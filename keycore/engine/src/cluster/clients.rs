@@ -7,11 +7,10 @@ use keycore_wire::{
     RemoveClient, Role, TRUST_ANCHOR_USER, UserId,
 };
 
-use crate::cluster::machines;
 use crate::denial::Denial;
 use crate::options::Now;
 use crate::policy::Permission;
-use crate::state::Engine;
+use crate::state::{Engine, machines};
 use crate::store::client_records::{AdmissionRequired, ClientRecord, record_id};
 use crate::store::read::PlainRecord;
 use crate::store::records::{SINGLETON_ID, User};

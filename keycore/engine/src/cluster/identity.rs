@@ -20,7 +20,6 @@ use crate::store::transaction::Transaction;
 
 mod certificate;
 mod request;
-mod upgraded;
 
 /// Maximum length of a request about the identity, in bytes: the certificates and their lengths.
 pub(crate) const MAX_REQUEST: usize = MAX_CLUSTER_CERTIFICATES + 64;
@@ -94,11 +93,25 @@ pub(crate) fn set_certificate(
     engine.transact_as(permission, |txn| {
         check_requester(engine, permission, txn)?;
         if install(txn, &certificate, &valid.spki, previous)? != SINGLETON_ID {
-            upgraded::check_all(engine, txn)?;
+            check_upgraded(engine, txn)?;
         }
         Ok(())
     })?;
     lifecycle::status(engine, permission)
+}
+
+/// Fails if the cluster has a P-256 key, and another machine may be unable to use its successor.
+fn check_upgraded(engine: &Engine, txn: &mut Transaction<'_>) -> Result<(), Denial> {
+    if engine.has_p256_identity()
+        && let Some(number) = engine.unconfirmed_machine(txn)?
+    {
+        let detail = format!(
+            "machine {number} has not confirmed that it can use the cluster's new key; upgrade \
+             and start it, or renew the present key with hsm cluster csr --key-type p256"
+        );
+        return Err(Denial::new(RefusalCode::InvalidCertificate, detail));
+    }
+    Ok(())
 }
 
 /// Makes `certificate` the current one, and deletes the keys and certificates that are not kept.

@@ -1,7 +1,7 @@
 //! The machines of a cluster with a shared store, and their replication status.
 
-use keycore_link::{MAX_MACHINE, MAX_REPLICAS_PER_MACHINE, ObservedMachine, replica_number};
-use keycore_wire::{ForgetMachine, MachineList, MachineStatus, RefusalCode, StoreStatus};
+use keycore_link::{MAX_MACHINE, MAX_REPLICAS_PER_MACHINE, replica_number};
+use keycore_wire::{ForgetMachine, MachineList, RefusalCode, StoreStatus};
 
 use crate::denial::Denial;
 use crate::options::Now;
@@ -9,8 +9,6 @@ use crate::policy::Permission;
 use crate::state::Engine;
 use crate::state::checkpoints::delete_anchor;
 use crate::store::clock::is_in_contact;
-use crate::store::records::{Content, SINGLETON_ID};
-use crate::store::transaction::Transaction;
 use crate::store::{machine_uids, user_index, user_lists};
 
 /// Lists the machines, as this engine knows them.
@@ -21,32 +19,7 @@ pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> Machi
         own: local_machine,
         revision,
         contact: engine.contact(now),
-        machines: all(engine),
-    }
-}
-
-/// Adds `machine` to the list that `confirmed` selects in the only record of its kind. Writes
-/// nothing if the list has it.
-pub(super) fn confirm<T: Content + Default>(
-    txn: &mut Transaction<'_>,
-    machine: u16,
-    confirmed: fn(&mut T) -> &mut Vec<u16>,
-) -> Result<(), Denial> {
-    let found = txn.load::<T>(SINGLETON_ID)?;
-    let version = found.as_ref().map(|found| found.version);
-    let mut record = found.map(|found| found.content).unwrap_or_default();
-    let machines = confirmed(&mut record);
-    if machines.contains(&machine) {
-        return Ok(());
-    }
-    machines.push(machine);
-    txn.put(SINGLETON_ID, version, &record, Vec::new(), None)
-}
-
-pub(super) fn all(engine: &Engine) -> Vec<MachineStatus> {
-    match &engine.sharing {
-        Some(sharing) => sharing.link().machines().into_iter().map(status).collect(),
-        None => Vec::new(),
+        machines: engine.machines(),
     }
 }
 
@@ -101,20 +74,5 @@ pub(crate) fn forget(
         Ok(())
     } else {
         Err(engine.with_cause(Denial::unreachable()))
-    }
-}
-
-fn status(observed: ObservedMachine) -> MachineStatus {
-    let ObservedMachine { machine, silent_millis, ahead_millis } = observed;
-    MachineStatus {
-        machine: machine.number,
-        name: machine.name,
-        zone: machine.zone.and_then(|zone| zone.parse().ok()),
-        addresses: machine.addresses,
-        applied: machine.applied.0,
-        engines: machine.engines,
-        clock_ahead_millis: ahead_millis,
-        silent_secs: u32::try_from(silent_millis / 1000).unwrap_or(u32::MAX),
-        stale_for_secs: machine.stale_for_secs,
     }
 }

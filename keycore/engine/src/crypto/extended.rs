@@ -3,7 +3,9 @@
 use std::borrow::Cow;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
-use keycore_wire::{HashAlgorithm, KeyAlgorithm, MAX_CRYPTO_INPUT, SignAlgorithm, SignMechanism};
+use keycore_wire::{
+    HashAlgorithm, KeyAlgorithm, MAX_CRYPTO_INPUT, ML_DSA_MU_LEN, SignAlgorithm, SignMechanism,
+};
 
 use crate::crypto::material::Material;
 use crate::crypto::public_key::{PublicKey, PublicKeyKind};
@@ -59,6 +61,9 @@ pub(crate) fn sign(
             }
             let digest = digest(hash, prehashed, data)?;
             keycore_evp::rsa_sign(&private.to_pkcs8()?, algorithm, &digest).map_err(evp_failed)
+        }
+        (Material::Private(private), SignAlgorithm::MlDsaMu) => {
+            keycore_evp::sign_mu(&private.to_pkcs8()?, mu(prehashed, data)?).map_err(evp_failed)
         }
         (Material::Private(private), _) if algorithm.context_len().is_some() => {
             check_context(algorithm, prehashed, data)?;
@@ -134,6 +139,10 @@ pub(crate) fn verify(
             let basic = SignMechanism::Ecdsa(hash.with_same_len(), encoding);
             mechanism::verify(&public, basic, true, &digest(hash, prehashed, data)?, signature)
         }
+        (PublicKeyKind::MlDsa(_), SignAlgorithm::MlDsaMu, _) => {
+            keycore_evp::verify_mu(spki, mu(prehashed, data)?, signature)
+                .map_err(|_| wrong_signature())
+        }
         _ if algorithm.context_len().is_some() => {
             check_context(algorithm, prehashed, data)?;
             keycore_evp::verify_with_context(spki, algorithm, data, signature)
@@ -158,6 +167,15 @@ fn check_context(algorithm: SignAlgorithm, prehashed: bool, data: &[u8]) -> Resu
         return Err(bad_input("the data is shorter than its context"));
     }
     Ok(())
+}
+
+/// Returns `data` as ML-DSA's mu. It must be marked as `prehashed`, or approvers would be told that
+/// they see the hash of the message itself.
+fn mu(prehashed: bool, data: &[u8]) -> Result<&[u8; ML_DSA_MU_LEN], Denial> {
+    match data.try_into() {
+        Ok(mu) if prehashed => Ok(mu),
+        _ => Err(bad_input(format!("an external mu is prehashed, and has {ML_DSA_MU_LEN} bytes"))),
+    }
 }
 
 fn digest(hash: HashAlgorithm, prehashed: bool, data: &[u8]) -> Result<Vec<u8>, Denial> {

@@ -21,7 +21,7 @@ pub(crate) use crate::crypto::hash::digest;
 pub(crate) use crate::crypto::public_key::PublicKey;
 pub(crate) use crate::crypto::signature::verify;
 pub(crate) use cipher::{decrypt, encrypt};
-pub(crate) use derive::derive;
+pub(crate) use derive::{derive, leftmost};
 pub(crate) use gcm_nonce::GcmNonces;
 pub(crate) use mac::verify_mac;
 pub(crate) use rsa_cipher::{canonical_rsa_spki, decrypt_oaep};

@@ -19,6 +19,7 @@ use p256::ecdsa::{Signature, VerifyingKey};
 use zeroize::Zeroizing;
 
 use crate::crypto::fault::is_fault_injected;
+use crate::crypto::ml_kem::MlKemKey;
 use crate::crypto::public_key::{Curve, PublicKey, PublicKeyKind};
 use crate::crypto::roca;
 use crate::crypto::signature::verify;
@@ -35,7 +36,7 @@ pub(crate) const PAIRWISE_CONSISTENCY: &str = "pairwise consistency of a new key
 /// Name of the part of that test which uses a second implementation, for fault injection.
 pub(crate) const P256_CROSS_CHECK: &str = "cross-check of a new P-256 key";
 
-/// A private key that is ready to sign. It is in aws-lc's memory, and aws-lc wipes it.
+/// A private key that is ready for use. It is wiped when it is dropped.
 pub(crate) struct PrivateKey {
     algorithm: KeyAlgorithm,
     pair: Pair,
@@ -47,6 +48,7 @@ pub(crate) enum Pair {
     Ecdsa(EcdsaKeyPair),
     Ed25519(Ed25519KeyPair),
     MlDsa(PqdsaKeyPair),
+    MlKem(MlKemKey),
 }
 
 impl PrivateKey {
@@ -65,6 +67,9 @@ impl PrivateKey {
             KeyAlgorithm::Ed25519 => Pair::Ed25519(Ed25519KeyPair::generate()?),
             KeyAlgorithm::MlDsa44 | KeyAlgorithm::MlDsa65 | KeyAlgorithm::MlDsa87 => {
                 Pair::MlDsa(PqdsaKeyPair::generate(ml_dsa_signing(algorithm)?)?)
+            }
+            KeyAlgorithm::MlKem512 | KeyAlgorithm::MlKem768 | KeyAlgorithm::MlKem1024 => {
+                Pair::MlKem(MlKemKey::generate(algorithm)?)
             }
             KeyAlgorithm::Aes128
             | KeyAlgorithm::Aes192
@@ -126,6 +131,9 @@ impl PrivateKey {
                     ))
                 })?,
             ),
+            KeyAlgorithm::MlKem512 | KeyAlgorithm::MlKem768 | KeyAlgorithm::MlKem1024 => {
+                Pair::MlKem(MlKemKey::from_pkcs8(algorithm, pkcs8, invalid)?)
+            }
             KeyAlgorithm::Aes128
             | KeyAlgorithm::Aes192
             | KeyAlgorithm::Aes256
@@ -172,7 +180,7 @@ impl PrivateKey {
     pub(crate) fn can_sign_inline(&self) -> bool {
         match &self.pair {
             Pair::Rsa(pair) => pair.public_modulus_len() <= 2048 / 8,
-            Pair::MlDsa(_) => false,
+            Pair::MlDsa(_) | Pair::MlKem(_) => false,
             Pair::Ecdsa(_) | Pair::Ed25519(_) => true,
         }
     }
@@ -188,6 +196,7 @@ impl PrivateKey {
                 Ok(document) => document.as_ref().to_vec(),
                 Err(Unspecified) => return self.to_pkcs8_without_seed(pair),
             },
+            Pair::MlKem(pair) => pair.pkcs8.to_vec(),
         }))
     }
 
@@ -227,6 +236,7 @@ impl PrivateKey {
             Pair::Ecdsa(pair) => pair.public_key().as_der()?,
             Pair::Ed25519(pair) => pair.public_key().as_der()?,
             Pair::MlDsa(pair) => pair.public_key().as_der()?,
+            Pair::MlKem(pair) => return Ok(pair.spki.clone()),
         };
         Ok(der.as_ref().to_vec())
     }
@@ -243,6 +253,9 @@ impl PrivateKey {
     /// Signs a fixed message and verifies it (FIPS 140-3's pairwise consistency test).
     fn check_consistency(&self) -> Result<(), Denial> {
         const MESSAGE: &[u8] = b"keycore pairwise consistency test";
+        if let Pair::MlKem(pair) = &self.pair {
+            return pair.check_consistency();
+        }
         let mechanism = SignMechanism::best(self.algorithm);
         let signature = self.sign_with(mechanism, false, MESSAGE)?;
         let kind = PublicKeyKind::from_algorithm(self.algorithm).ok_or_else(not_a_pair)?;
@@ -262,6 +275,7 @@ impl PrivateKey {
             Pair::Ecdsa(pair) => pair.public_key().as_ref(),
             Pair::Ed25519(pair) => pair.public_key().as_ref(),
             Pair::MlDsa(pair) => pair.public_key().as_ref(),
+            Pair::MlKem(pair) => &pair.public,
         }
     }
 }
@@ -302,8 +316,10 @@ pub(crate) fn algorithm_of(pkcs8: &[u8]) -> Result<KeyAlgorithm, Denial> {
         (ML_DSA_44, None) => Ok(KeyAlgorithm::MlDsa44),
         (ML_DSA_65, None) => Ok(KeyAlgorithm::MlDsa65),
         (ML_DSA_87, None) => Ok(KeyAlgorithm::MlDsa87),
+        (oid, None) if let Some(ml_kem) = KeyAlgorithm::from_ml_kem_oid(oid) => Ok(ml_kem),
         _ => Err(invalid(
-            "its algorithm is not one of RSA, P-256, P-384, P-521, secp256k1, Ed25519, ML-DSA",
+            "its algorithm is not one of RSA, P-256, P-384, P-521, secp256k1, Ed25519, ML-DSA, \
+             ML-KEM",
         )),
     }
 }

@@ -48,7 +48,7 @@ pub(crate) enum PublicKeyKind {
 }
 
 impl PublicKeyKind {
-    /// Returns the kind of a key pair's public key; `None` for a secret key.
+    /// Returns the kind of a key pair's public key; `None` for a key that can't verify signatures.
     pub(crate) fn from_algorithm(algorithm: KeyAlgorithm) -> Option<Self> {
         match algorithm {
             KeyAlgorithm::Rsa2048 | KeyAlgorithm::Rsa3072 | KeyAlgorithm::Rsa4096 => {
@@ -65,7 +65,10 @@ impl PublicKeyKind {
             KeyAlgorithm::Aes128
             | KeyAlgorithm::Aes192
             | KeyAlgorithm::Aes256
-            | KeyAlgorithm::GenericSecret(_) => None,
+            | KeyAlgorithm::GenericSecret(_)
+            | KeyAlgorithm::MlKem512
+            | KeyAlgorithm::MlKem768
+            | KeyAlgorithm::MlKem1024 => None,
         }
     }
 }

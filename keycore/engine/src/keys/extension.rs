@@ -1,8 +1,8 @@
 //! The stored metadata and restrictions of keys.
 
 use keycore_wire::{
-    GivenNames, KeyId, KeyInfo, KeyOptions, KeyRestrictions, MAX_OBJECT, MAX_OBJECT_ATTRIBUTES,
-    ObjectAttribute, RefusalCode, Secret, UserId,
+    Attributes, GivenNames, KeyId, KeyInfo, KeyOptions, KeyRestrictions, MAX_OBJECT,
+    MAX_OBJECT_ATTRIBUTES, ObjectAttribute, RefusalCode, Secret, UserId,
 };
 
 use crate::crypto::private_key::sha256;
@@ -84,10 +84,12 @@ pub(crate) fn check_new(options: &KeyOptions, key: &KeyInfo) -> Result<(), Denia
     if let Some(detail) = options.expected.mismatch(key) {
         return Err(Denial::new(RefusalCode::InvalidKey, detail));
     }
-    match options.usage.iter().find(|option| !option.supports_key(key.algorithm)) {
+    match options.usage.iter().find(|option| !option.supports_key(key.algorithm, key.attributes)) {
         None => Ok(()),
         Some(option) => {
-            let detail = format!("a key of type {} can't have {option}", key.algorithm);
+            let usages = key.attributes.and(Attributes::USAGES);
+            let detail =
+                format!("a key of type {} with {usages} can't have {option}", key.algorithm);
             Err(Denial::new(RefusalCode::InvalidAttributes, detail))
         }
     }

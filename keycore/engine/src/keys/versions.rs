@@ -121,7 +121,8 @@ impl Lineage {
     /// holds each record twice.
     pub(crate) fn check_length(&self, algorithm: KeyAlgorithm) -> Result<(), Denial> {
         use KeyAlgorithm::{MlDsa44, MlDsa65, MlDsa87, Rsa3072, Rsa4096};
-        let is_large = matches!(algorithm, Rsa3072 | Rsa4096 | MlDsa44 | MlDsa65 | MlDsa87);
+        let is_large = matches!(algorithm, Rsa3072 | Rsa4096 | MlDsa44 | MlDsa65 | MlDsa87)
+            || algorithm.is_ml_kem();
         let max = if is_large { MANY_KEY_VERSIONS } else { MAX_KEY_VERSIONS };
         if self.versions.len() <= max {
             return Ok(());

@@ -1,11 +1,12 @@
-//! Key derivation, wrapping and unwrapping. These operations always run on workers.
+//! Key derivation, encapsulation, wrapping and unwrapping. Keys are always stored on workers.
 
 use std::sync::Arc;
 
 use keycore_sync::lock;
 use keycore_wire::{
-    Attribute, CreateKey, DeriveExtended, IdempotencyKey, KeyDetails, KeyForm, KeyId, KeyInfo,
-    KeyOptions, KeySource, KeyTemplate, MAX_WRAPPED, PlainKey, RefusalCode, Secret, UnwrapExtended,
+    Attribute, CIPHERTEXT_ATTRIBUTE, CreateKey, DeriveExtended, EncapsulateKey, Encapsulation,
+    IdempotencyKey, KemRecipient, KeyAlgorithm, KeyDetails, KeyForm, KeyId, KeyInfo, KeyOptions,
+    KeySource, KeyTemplate, MAX_WRAPPED, PlainKey, RefusalCode, Secret, UnwrapExtended,
     UnwrapFamily, WrapAlgorithm, WrapMechanism, WrappedKey,
 };
 
@@ -14,7 +15,7 @@ use super::crypto::with_predecessor_hint;
 use super::record::AuditData;
 use crate::approval::key::KeyApproval;
 use crate::crypto::material::{Material, SecretKey};
-use crate::crypto::mechanism;
+use crate::crypto::{mechanism, ml_kem};
 use crate::denial::Denial;
 use crate::keys::{self, NewKey, details, unwrap_family};
 use crate::policy::key_cache::LoadedKey;
@@ -37,6 +38,7 @@ pub(super) fn create(
         KeySource::Import(request) => keys::import(engine, permission, request, options, now),
         KeySource::Derive(request) => derive(context, permission, &request.into(), options),
         KeySource::DeriveExtended(request) => derive(context, permission, request, options),
+        KeySource::Encapsulate(request) => encapsulate(context, permission, request, options),
         KeySource::Unwrap(request) => unwrap(context, permission, &request.into(), options),
         KeySource::UnwrapExtended(request) => unwrap(context, permission, request, options),
         KeySource::UnwrapPadded(request) if request.mechanism == WrapMechanism::AesKw => {
@@ -55,14 +57,8 @@ pub(super) fn derive(
     request: &DeriveExtended<'_>,
     options: &KeyOptions,
 ) -> Result<KeyInfo, Denial> {
-    let Some(length) = request.algorithm.secret_len().filter(|length| *length >= MIN_DERIVED_LEN)
-    else {
-        let detail = format!(
-            "a derived key is an AES key or a generic secret of {MIN_DERIVED_LEN} bytes or more"
-        );
-        return Err(Denial::new(RefusalCode::WrongInput, detail));
-    };
-    let base = context.load_key(permission, request.key, Attribute::Derive)?;
+    let length = derived_len(request.algorithm)?;
+    let base = context.load_key(permission, request.key, request.mechanism.usage())?;
     let attributes =
         wrapping::attributes_of_derived(&base.info, request.algorithm, &request.template)?;
     context.check_can_store(permission, &request.template)?;
@@ -91,6 +87,56 @@ pub(super) fn derive(
         unwrapped_by: None,
     };
     keys::store_new(context.engine, &new, material, context.now)
+}
+
+/// Encapsulates a new secret, and stores it as a derived key with its ciphertext.
+fn encapsulate(
+    context: &Context<'_>,
+    permission: &Permission,
+    request: &EncapsulateKey<'_>,
+    options: &KeyOptions,
+) -> Result<KeyInfo, Denial> {
+    let &Context { engine, now, .. } = context;
+    let EncapsulateKey { idempotency_key, recipient, algorithm, ref template } = *request;
+    let length = derived_len(algorithm)?;
+    let attributes = wrapping::attributes_of_shared_secret(algorithm, template)?;
+    let Encapsulation { ciphertext, secret } = context
+        .encapsulate(permission, recipient, &mut AuditData::default())?
+        .ok_or_else(on_event_loop)?;
+    let bytes = mechanism::leftmost(secret.expose(), length)?;
+    let material = Material::Secret(SecretKey::new(algorithm, Secret::from(bytes))?);
+    let mut options = options.clone();
+    options.public.set(CIPHERTEXT_ATTRIBUTE, &ciphertext);
+    let new = NewKey {
+        permission,
+        created_by: idempotency_key,
+        attributes,
+        template,
+        options: &options,
+        approval: None,
+        unwrapped_by: None,
+    };
+    match keys::store_new(engine, &new, material, now) {
+        // A retry has another random secret, so it does not count as the same request.
+        Err(denial) if denial.refusal.code == RefusalCode::AlreadyExists => {
+            keys::find_created_with_approvals(engine, permission, idempotency_key, template)?
+                .filter(|earlier| {
+                    (earlier.algorithm, earlier.attributes) == (algorithm, attributes)
+                })
+                .ok_or(denial)
+        }
+        stored => stored,
+    }
+}
+
+/// Returns the length of a derived key in bytes, if the key may have this algorithm.
+fn derived_len(algorithm: KeyAlgorithm) -> Result<usize, Denial> {
+    algorithm.secret_len().filter(|length| *length >= MIN_DERIVED_LEN).ok_or_else(|| {
+        let detail = format!(
+            "a derived key is an AES key or a generic secret of {MIN_DERIVED_LEN} bytes or more"
+        );
+        Denial::new(RefusalCode::WrongInput, detail)
+    })
 }
 
 /// Wraps `key` under the key `wrapping`.
@@ -174,6 +220,7 @@ pub(super) fn unwrap(
             .because(denial.refusal.detail)
     })?;
     restrictions::check_type(&unwrapping.restrictions.unwraps, material.algorithm())?;
+    wrapping::check_options_of_unwrapped(&unwrapping, material.algorithm(), &options.usage)?;
     let new = NewKey {
         permission,
         created_by: request.idempotency_key,
@@ -209,6 +256,30 @@ fn find_earlier_result(
 }
 
 impl Context<'_> {
+    /// Generates a shared secret for the recipient. Returns `None` if a worker has to load its key.
+    pub(super) fn encapsulate(
+        &self,
+        permission: &Permission,
+        recipient: KemRecipient<'_>,
+        audit: &mut AuditData,
+    ) -> Result<Option<Encapsulation>, Denial> {
+        self.engine.self_tests.check_rng_health()?;
+        let id = match recipient {
+            KemRecipient::Key(id) => id,
+            KemRecipient::PublicKey(spki) => return ml_kem::encapsulate(spki).map(Some),
+        };
+        let Some(key) = self.key_with_usage(permission, id, Attribute::Encrypt, audit)? else {
+            return Ok(None);
+        };
+        if !key.info.algorithm.is_ml_kem() {
+            let detail = format!("a key of type {} does not encapsulate", key.info.algorithm);
+            return Err(Denial::new(RefusalCode::MechanismNotOffered, detail));
+        }
+        // This also checks that a session key is used by its own session.
+        key.material(permission, &KeyApproval::find(self.query, &key.info)?)?;
+        ml_kem::encapsulate(&key.spki).map(Some)
+    }
+
     /// In a dry run, checks that a key with this template could be stored. Otherwise the check is
     /// made when the key is stored, because an earlier attempt of the request may already have
     /// created a key with this label.
@@ -250,6 +321,10 @@ impl Context<'_> {
         attribute: Attribute,
     ) -> Result<Arc<LoadedKey>, Denial> {
         self.key_with_usage(permission, id, attribute, &mut AuditData::default())?
-            .ok_or_else(|| Denial::internal("a key operation ran on the event loop"))
+            .ok_or_else(on_event_loop)
     }
+}
+
+fn on_event_loop() -> Denial {
+    Denial::internal("a key operation ran on the event loop")
 }

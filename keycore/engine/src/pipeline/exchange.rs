@@ -1,7 +1,8 @@
-//! Key exchange with other parties: wrapping for their public keys, and readable ECDH secrets.
+//! Key exchange with other parties: wrapping for their public keys, and readable secrets of ECDH
+//! and ML-KEM.
 
 use keycore_wire::{
-    AgreeExtended, Attribute, KeyId, MAX_GENERIC_SECRET, MAX_TRUSTED_PUBLIC_KEYS, Plaintext,
+    AgreeExtended, KemRecipient, KeyId, MAX_GENERIC_SECRET, MAX_TRUSTED_PUBLIC_KEYS, Plaintext,
     RefusalCode, Reply, Role, TrustPublicKey, TrustedPublicKeys, UnwrapFamily, UsageOption, UserId,
     WrapAlgorithm, WrapKeyFor, WrapRecipient, WrappedKey,
 };
@@ -101,8 +102,22 @@ pub(super) fn trust(
     })
 }
 
-/// Returns an ECDH secret. Only EC keys can have `readable-secrets`, so keys that are derived from
-/// secret keys stay unreadable.
+/// Returns a new ML-KEM secret. That needs no `readable-secrets`, because anybody who has the
+/// public key can create one.
+pub(super) fn encapsulate(
+    context: &Context<'_>,
+    permission: &Permission,
+    recipient: KemRecipient<'_>,
+    audit: &mut AuditData,
+) -> Result<OperationOutcome, Denial> {
+    match context.encapsulate(permission, recipient, audit)? {
+        Some(encapsulation) => Ok(replied(Reply::Encapsulation(encapsulation))),
+        None => Ok(OperationOutcome::Deferred(Cost::Lookup)),
+    }
+}
+
+/// Returns an ECDH or ML-KEM secret. No secret key can have `readable-secrets`, so keys that are
+/// derived from secret keys stay unreadable.
 pub(super) fn agree(
     context: &Context<'_>,
     permission: &Permission,
@@ -112,12 +127,13 @@ pub(super) fn agree(
     if !(1..=MAX_GENERIC_SECRET).contains(&request.length) {
         return Err(Denial::malformed(format!("a secret has 1 to {MAX_GENERIC_SECRET} bytes")));
     }
-    let Some(key) = context.key_with_usage(permission, request.key, Attribute::Derive, audit)?
-    else {
+    let usage = request.mechanism.usage();
+    let Some(key) = context.key_with_usage(permission, request.key, usage, audit)? else {
         return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
     key.require(UsageOption::ReadableSecrets)?;
-    if context.must_defer(&key, true, &[]) {
+    // A decapsulation is about as fast as a P-256 signature.
+    if context.must_defer(&key, !key.info.algorithm.is_ml_kem(), &[]) {
         return Ok(OperationOutcome::Deferred(Cost::Signature));
     }
     let secret = context.with_material(permission, &key, |material| {

@@ -124,6 +124,7 @@ pub(crate) fn usages(algorithm: KeyAlgorithm) -> Attributes {
             SIGN.with(ENCRYPT).with(WRAP).with(DERIVE)
         }
         KeyAlgorithm::GenericSecret(_) => SIGN.with(DERIVE),
+        KeyAlgorithm::MlKem512 | KeyAlgorithm::MlKem768 | KeyAlgorithm::MlKem1024 => ENCRYPT,
     }
 }
 

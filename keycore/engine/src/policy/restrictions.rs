@@ -3,7 +3,7 @@
 
 use keycore_wire::{
     ACME_MECHANISM, AES_KW_PKCS5, CipherMechanism, KeyAlgorithm, KeyId, KeySource, KeyType,
-    RefusalCode, Request, WrapRecipient,
+    ML_KEM_MECHANISM, RefusalCode, Request, WrapRecipient,
 };
 
 use crate::denial::Denial;
@@ -66,6 +66,7 @@ fn mechanisms(request: &Request<'_>, key: KeyId) -> Vec<String> {
         Request::DeriveKey(derive) => derive.mechanism.to_string(),
         Request::AgreeSecret(agree) => agree.mechanism.to_string(),
         Request::AgreeExtended(agree) => agree.mechanism.to_string(),
+        Request::Encapsulate(_) | Request::Decapsulate(_) => ML_KEM_MECHANISM.to_owned(),
         Request::DecryptOaep(decrypt) => decrypt.oaep.to_string(),
         Request::WrapKey(wrap) if wrap.wrapping == key => wrap.mechanism.to_string(),
         Request::WrapKey(_) => return Vec::new(),
@@ -82,6 +83,7 @@ fn mechanisms(request: &Request<'_>, key: KeyId) -> Vec<String> {
             KeySource::Unwrap(unwrap) => unwrap.mechanism.to_string(),
             KeySource::DeriveExtended(derive) => derive.mechanism.to_string(),
             KeySource::UnwrapExtended(unwrap) => unwrap.mechanism.to_string(),
+            KeySource::Encapsulate(_) => ML_KEM_MECHANISM.to_owned(),
             KeySource::UnwrapPadded(_) => AES_KW_PKCS5.to_owned(),
             _ => request.name().to_owned(),
         },

@@ -58,9 +58,9 @@ enum Source {
 #[test]
 #[ignore = "slow"]
 fn no_history_of_a_key_breaks_an_attribute_rule() {
-    use KeyAlgorithm::{Aes256, Ed25519, GenericSecret, P256, Rsa2048, Secp256k1};
+    use KeyAlgorithm::{Aes256, Ed25519, GenericSecret, MlKem768, P256, Rsa2048, Secp256k1};
     // One for each row of the table of types in docs/keys.md.
-    let sample = vec![Rsa2048, P256, Ed25519, Secp256k1, Aes256, GenericSecret(32)];
+    let sample = vec![Rsa2048, P256, Ed25519, Secp256k1, MlKem768, Aes256, GenericSecret(32)];
     let algorithms = hsm_hosts::sample_or_full(sample, KeyAlgorithm::all().collect());
     let mut templates = 0;
     let mut set_count = 0;

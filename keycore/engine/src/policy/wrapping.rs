@@ -5,11 +5,14 @@
 //! and re-import). Therefore unwrapped and derived keys can't wrap, unwrap or derive, and they are
 //! always sensitive.
 
-use keycore_wire::{Attribute, Attributes, KeyAlgorithm, KeyInfo, KeyTemplate, RefusalCode};
+use keycore_wire::{
+    Attribute, Attributes, KeyAlgorithm, KeyInfo, KeyTemplate, RefusalCode, UsageOption,
+};
 
 use crate::denial::Denial;
 use crate::options::RsaPurposes;
 use crate::policy::attributes::{self, Origin};
+use crate::policy::key_cache::LoadedKey;
 
 /// Usages that neither an unwrapped nor a derived key can have.
 const FORBIDDEN_USAGES: Attributes = Attributes::WRAP.with(Attributes::DERIVE);
@@ -109,8 +112,39 @@ pub(crate) fn attributes_of_derived(
     algorithm: KeyAlgorithm,
     requested: &KeyTemplate,
 ) -> Result<Attributes, Denial> {
-    attributes::require(base, Attribute::Derive)?;
+    let usage = if base.algorithm.is_ml_kem() { Attribute::Decrypt } else { Attribute::Derive };
+    attributes::require(base, usage)?;
+    attributes_of_shared_secret(algorithm, requested)
+}
+
+/// Like [`attributes_of_derived`], for an encapsulation, which uses only a public key.
+pub(crate) fn attributes_of_shared_secret(
+    algorithm: KeyAlgorithm,
+    requested: &KeyTemplate,
+) -> Result<Attributes, Denial> {
     finalize_attributes(algorithm, requested, requested.attributes, RsaPurposes::One)
+}
+
+/// Checks the options of a key that `unwrapping` unwraps. A copy of an ML-KEM key could otherwise
+/// reveal the secrets that the original keeps in the engine.
+///
+/// # Errors
+///
+/// `KeyNotSuitable`.
+pub(crate) fn check_options_of_unwrapped(
+    unwrapping: &LoadedKey,
+    algorithm: KeyAlgorithm,
+    requested: &[UsageOption],
+) -> Result<(), Denial> {
+    let option = UsageOption::ReadableSecrets;
+    if algorithm.is_ml_kem() && requested.contains(&option) && unwrapping.require(option).is_err() {
+        let detail = format!(
+            "an unwrapped ML-KEM key gets {option} only from an RSA key that has it, and that only \
+             unwraps"
+        );
+        return Err(Denial::new(RefusalCode::KeyNotSuitable, detail));
+    }
+    Ok(())
 }
 
 /// Checks the attributes that a key of any algorithm may have when it is unwrapped or derived.

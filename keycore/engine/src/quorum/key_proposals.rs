@@ -217,6 +217,7 @@ pub(crate) fn keys_of(operation: &Request<'_>) -> (Vec<KeySelector>, Option<KeyI
         Request::SignUploaded(sign) => uses(sign.key),
         Request::AgreeSecret(agree) => uses(agree.key),
         Request::AgreeExtended(agree) => uses(agree.key),
+        Request::Decapsulate(decapsulate) => uses(decapsulate.key),
         Request::DecryptOaep(decrypt) => uses(decrypt.key),
         Request::ChangeKey(change) => changes(change.key),
         Request::SetUnwrapFamily(set) => changes(set.key),

@@ -26,7 +26,7 @@ use crate::key_states::{run_maintenance, set};
 use crate::key_versions::{DATA, aes, decrypt, encrypt, rotate_and_keep, versions};
 use crate::positions::OrderedClient;
 use crate::quorum::{PersonalKey, propose, register};
-use crate::{named_keys, objects};
+use crate::{ml_kem, named_keys, objects};
 
 /// Records that mark audit logs as being on another machine after a restore.
 const RESTORED_ANCHOR: Kind = Kind(56);
@@ -210,6 +210,18 @@ fn the_previous_cluster_refuses_a_client_that_has_used_the_restored_one() {
     assert_eq!(previous.sign(key, restored.position), Err(RefusalCode::Superseded));
     assert_eq!(state(&old).keys, 11);
     assert_eq!(previous.sign(key, keycore_wire::Position::default()), Ok(()), "as for handshakes");
+}
+
+#[test]
+fn a_restored_ml_kem_key_recovers_earlier_secrets() {
+    let (_world, old, backups) = active();
+    let mut web = old.client_of("web");
+    let key = ml_kem::readable_key(&mut web, KeyAlgorithm::MlKem1024, "kem");
+    let sent = web.call(&ml_kem::encapsulate(key)).unwrap();
+    let (_, file) = backup(&old, &backups);
+    let (_new_world, new) = uninitialized();
+    restore(&mut new.client(), &file, 1).unwrap();
+    assert!(ml_kem::recovers(&mut new.client_of("web"), key, &sent));
 }
 
 #[test]

@@ -22,6 +22,7 @@ use crate::in_context::data_key;
 use crate::key_states::set;
 use crate::key_versions::{GCM, aes, decrypt, encrypt, rotate_and_keep};
 use crate::migration::add_version;
+use crate::ml_kem;
 use crate::quorum::{PersonalKey, propose, register};
 
 const QUORUM_DOCS: &str = include_str!("../../../../docs/permissions.md");
@@ -131,6 +132,7 @@ struct Keys {
     extractable_without_quorum: KeyInfo,
     imported: KeyInfo,
     agreement: KeyDetails,
+    kem: KeyId,
     account: KeyDetails,
 }
 
@@ -148,6 +150,10 @@ impl Keys {
             KeyOptions { usage: vec![UsageOption::ReadableSecrets], ..KeyOptions::default() };
         let agreement =
             web.call(&CreateKey { source: KeySource::Generate(request), options }).unwrap();
+        let algorithm = KeyAlgorithm::MlKem768;
+        let request =
+            shared_key_request(algorithm, Attributes::ENCRYPT, "kem", management, usage_threshold);
+        let kem = web.call(&ml_kem::readable(KeySource::Generate(request))).unwrap().key.info.id;
         let request = shared_key_request(
             KeyAlgorithm::P256,
             Attributes::SIGN,
@@ -187,6 +193,7 @@ impl Keys {
             extractable_without_quorum: web.generate(KeyAlgorithm::Aes256, extractable, "copied"),
             imported,
             agreement,
+            kem,
             account,
         }
     }
@@ -335,6 +342,8 @@ impl Keys {
                 let mechanism = DeriveAlgorithm::EcdhRightmost { peer: &self.agreement.key.spki };
                 body(&AgreeExtended { key: self.agreement.key.info.id, mechanism, length: 16 })
             }
+            "Encapsulate" => body(&ml_kem::encapsulate(self.kem)),
+            "Decapsulate" => body(&ml_kem::decapsulate(self.kem, &[0; 1088])),
             "DecryptOaep" => {
                 let oaep = Oaep::new(HashAlgorithm::Sha256, HashAlgorithm::Sha1, b"");
                 body(&DecryptOaep { key: self.cipher.id, oaep, data: &[0; 32] })
@@ -406,7 +415,7 @@ fn key_operations_need_approvals_as_documented() {
             );
         }
     }
-    assert_eq!(documented.len(), 43);
+    assert_eq!(documented.len(), 45);
 }
 
 #[test]
@@ -460,6 +469,20 @@ fn an_approval_covers_the_parameters_of_a_wrap_or_derivation() {
     fixture.get_approval(&mut web, &derive(true));
     assert_eq!(web.refused(&derive(false)), REQUIRED);
     web.call(&derive(true)).unwrap();
+}
+
+#[test]
+fn an_approval_allows_one_decapsulation_of_the_approved_ciphertext() {
+    let fixture = Fixture::new();
+    let mut web = fixture.replica.client_of("web");
+    let request = shared_key_request(KeyAlgorithm::MlKem512, Attributes::ENCRYPT, "kem", 2, 2);
+    let key = web.call(&ml_kem::readable(KeySource::Generate(request))).unwrap().key.info.id;
+    let [sent, other] = [(); 2].map(|()| web.call(&ml_kem::encapsulate(key)).unwrap());
+    let approved = ml_kem::decapsulate(key, &sent.ciphertext);
+    fixture.get_approval(&mut web, &approved);
+    assert_eq!(web.refused(&ml_kem::decapsulate(key, &other.ciphertext)), REQUIRED);
+    assert!(ml_kem::recovers(&mut web, key, &sent));
+    assert_eq!(web.refused(&approved), REQUIRED);
 }
 
 #[test]
@@ -877,7 +900,7 @@ fn key_operations_that_would_fail_cannot_be_proposed() {
     }
     assert_eq!(
         web.call(&keycore_wire::ListKeys { after: None, limit: 99 }).unwrap().keys.len(),
-        13
+        14
     );
 }
 

@@ -35,6 +35,7 @@ mod limits;
 mod logins;
 mod machine_uids;
 mod migration;
+mod ml_kem;
 mod model;
 mod named_keys;
 mod objects;

@@ -190,6 +190,8 @@ operations! {
     0xe4 SetUnwrapFamily       safe   -      -     change  twice  -      change - - - C - manage;
     0xe5 ListUnwrapFamilies    safe   -      -     read    soon   -      lookup - - A C - -;
     0xe6 SignAcme              safe   -      -     use     soon   -      change - - - C - use;
+    0xe7 Encapsulate<'a>       safe   secret quick use     soon   -      now    - - - C - -;
+    0xe8 Decapsulate<'a>       safe   secret quick use     soon   -      now    - - - C - use;
 }
 
 /// The static properties of an operation: its row in the table of operations.

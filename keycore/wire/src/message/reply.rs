@@ -13,12 +13,13 @@ use crate::message::request::{Done, EncodeError, Operation, encode_content};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::{
     AnchorPage, AuditPublicKey, BackupContent, BackupInfo, BackupPage, CertificationRequest,
-    Challenge, Ciphertext, ClientPage, ClusterStatus, DataKey, DigestValue, EngineProblems,
-    HelloReply, KeyDetails, KeyDetailsPage, KeyInfo, KeyPage, KeyShares, KeyVersions, MachineList,
-    NamedKeyPage, NewUnseal, ObjectInfo, ObjectPage, Plaintext, PreparedCustodians, PublicKeyReply,
-    PublicObjectPage, PublicReaders, QuorumRules, QuorumToken, QuorumTokens, RandomBytes,
-    SelfTestReport, SessionGrant, SessionKeyList, SessionPage, Signature, StoreStatus,
-    TimedSignature, TrustedPublicKeys, UnwrapFamilies, UserInfo, UserPage, WrappedKey, Zeroized,
+    Challenge, Ciphertext, ClientPage, ClusterStatus, DataKey, DigestValue, Encapsulation,
+    EngineProblems, HelloReply, KeyDetails, KeyDetailsPage, KeyInfo, KeyPage, KeyShares,
+    KeyVersions, MachineList, NamedKeyPage, NewUnseal, ObjectInfo, ObjectPage, Plaintext,
+    PreparedCustodians, PublicKeyReply, PublicObjectPage, PublicReaders, QuorumRules, QuorumToken,
+    QuorumTokens, RandomBytes, SelfTestReport, SessionGrant, SessionKeyList, SessionPage,
+    Signature, StoreStatus, TimedSignature, TrustedPublicKeys, UnwrapFamilies, UserInfo, UserPage,
+    WrappedKey, Zeroized,
 };
 
 /// The content of a successful reply: one of the types that a [`Reply`] can have.
@@ -122,6 +123,7 @@ replies! {
     DeviceInspection(DeviceInspection);
     DestroyedKeys(DestroyedKeys);
     UnwrapFamilies(UnwrapFamilies);
+    Encapsulation(Encapsulation);
 }
 
 /// First byte of a reply's body.

@@ -241,6 +241,8 @@ operations! {
     SetUnwrapFamily (SetUnwrapFamily::new(KeyId([0xaa; 16]), UnwrapFamily::RsaAes)) => KeyInfo (key().into());
     ListUnwrapFamilies (ListUnwrapFamilies::new(KeySelector::Id(KeyId([0xaa; 16])))) => UnwrapFamilies (unwrap_families());
     SignAcme (acme_order()) => Signature (Signature { bytes: vec![1, 2, 3, 4] });
+    Encapsulate (Encapsulate { context: CONTEXT, recipient: KemRecipient::Key(KeyId([0xaa; 16])) }) => Encapsulation (Encapsulation { ciphertext: vec![1, 2, 3, 4], secret: secret() });
+    Decapsulate (Decapsulate { context: CONTEXT, key: KeyId([0xaa; 16]), ciphertext: &[1, 2, 3, 4] }) => Plaintext (Plaintext { bytes: secret() });
 }
 
 const CONTEXT: AuditContext<'_> = AuditContext {
@@ -672,7 +674,7 @@ fn every_operation_with_a_secret_is_marked_in_the_table() {
     );
     assert_eq!(
         secret_flags.iter().filter(|(_, has_secret, _)| *has_secret).count(),
-        28,
+        30,
         "samples lost their secrets"
     );
 }

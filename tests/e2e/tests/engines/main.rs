@@ -15,6 +15,7 @@ mod key_states;
 mod key_versions;
 mod kill;
 mod manual_pages;
+mod ml_kem;
 mod object_labels;
 mod private_ca;
 mod proposals;

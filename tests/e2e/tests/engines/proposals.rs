@@ -24,6 +24,8 @@ key generate-asymmetric-pair ec --curve p256 --label EC QUORUM
 key generate-symmetric aes --label AES --usage encrypt --with extractable QUORUM
 key generate-symmetric generic-secret --label MAC --usage sign QUORUM
 key generate-symmetric generic-secret --label KDF --usage derive QUORUM
+key generate-asymmetric-pair ml-kem --label KEM --with readable-secrets QUORUM
+crypto encapsulate --key KEM --ciphertext-out ciphertext --out shared
 key wrap aes --wrapping-key wrap --mechanism aes-kwp --out wrapped
 crypto encrypt --key aes --data-file a.pem --out encrypted
 crypto sign --key ec --data-file a.pem --out signature
@@ -102,6 +104,7 @@ key generate-asymmetric-pair rsa --label new
 key generate-asymmetric-pair ec --curve p256 --label new
 key generate-asymmetric-pair ed25519 --label new
 key generate-asymmetric-pair ml-dsa --label new
+key generate-asymmetric-pair ml-kem --label new
 key generate-symmetric aes --label new --usage encrypt
 key generate-symmetric generic-secret --label new
 key import --label new --file qa.pem
@@ -140,6 +143,10 @@ crypto decrypt --key aes --data-file encrypted --out out
 crypto digest --data-file a.pem
 crypto random --length 16 --out out
 +crypto derive --key KDF --mechanism hkdf --label new --usage encrypt
+crypto encapsulate --key KEM --ciphertext-out out
+crypto derive --key KEM --mechanism encapsulate --ciphertext-out out --label new --usage sign
++crypto decapsulate --key KEM --ciphertext-file ciphertext --out out
++crypto derive --key KEM --mechanism decapsulate --ciphertext-file ciphertext --label n --usage sign
 cert csr --key ec --dns localhost --out out
 cert self-signed --key ec --dns localhost --out out
 cert ca-init --key ec --cn Root --out out

@@ -21,6 +21,8 @@ pub enum RequestKey {
     BypassPolicyLockoutSafetyCheck,
     /// `kms:DataKeyPairSpec`
     DataKeyPairSpec,
+    /// `kms:EncapsulationAlgorithm`
+    EncapsulationAlgorithm,
     /// `kms:EncryptionAlgorithm`
     EncryptionAlgorithm,
     /// `kms:ExpirationModel`
@@ -217,6 +219,7 @@ impl RequestKey {
             "aws:tagkeys" => Self::TagKeys,
             "kms:bypasspolicylockoutsafetycheck" => Self::BypassPolicyLockoutSafetyCheck,
             "kms:datakeypairspec" => Self::DataKeyPairSpec,
+            "kms:encapsulationalgorithm" => Self::EncapsulationAlgorithm,
             "kms:encryptionalgorithm" => Self::EncryptionAlgorithm,
             "kms:expirationmodel" => Self::ExpirationModel,
             "kms:keyorigin" => Self::KeyOrigin,

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use cryptoki_sys::{CK_KEY_TYPE, CKK_AES, CKK_EC, CKK_EC_EDWARDS, CKK_ML_DSA, CKK_RSA};
+use cryptoki_sys::{CK_KEY_TYPE, CKK_AES, CKK_EC, CKK_EC_EDWARDS, CKK_ML_DSA, CKK_ML_KEM, CKK_RSA};
 use keycore_wire::{Attribute, Attributes, UsageOption};
 use serde::Deserialize;
 
@@ -83,12 +83,12 @@ pub(crate) enum KeyKind {
 }
 
 impl KeyKind {
-    /// Returns `None` for the types that only sign.
+    /// Returns `None` for the types that have only one purpose.
     pub(crate) fn new(key_type: CK_KEY_TYPE) -> Option<Self> {
         match key_type {
             CKK_RSA => Some(Self::Rsa),
             CKK_EC => Some(Self::Ec),
-            CKK_EC_EDWARDS | CKK_ML_DSA => None,
+            CKK_EC_EDWARDS | CKK_ML_DSA | CKK_ML_KEM => None,
             CKK_AES => Some(Self::Aes),
             _ => Some(Self::GenericSecret),
         }
@@ -156,7 +156,7 @@ pub(crate) enum KeyOption {
     Pkcs1Decrypt,
     /// For RSA keys that sign.
     Sha1Sign,
-    /// For EC keys that derive.
+    /// For EC keys that derive, and ML-KEM keys.
     ReadableSecrets,
 }
 

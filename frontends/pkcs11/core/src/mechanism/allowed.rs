@@ -6,8 +6,8 @@ use cryptoki_sys::{
     CK_MECHANISM_TYPE, CKM_ECDSA, CKM_RSA_PKCS, CKM_RSA_PKCS_PSS, CKR_MECHANISM_INVALID,
 };
 use keycore_wire::{
-    AES_KW_PKCS5, Attributes, CipherMechanism, DeriveMechanism, KeyAlgorithm, SignAlgorithm,
-    WrapMechanism,
+    AES_KW_PKCS5, Attributes, CipherMechanism, DeriveMechanism, KeyAlgorithm, ML_KEM_MECHANISM,
+    SignAlgorithm, WrapMechanism,
 };
 
 use super::table::{self, Capability, Input, Wrapping};
@@ -48,7 +48,7 @@ impl AllowedMechanisms {
         }
         let usages = self.capabilities(key).map(|capability| match capability {
             Capability::Sign(..) => Attributes::SIGN,
-            Capability::Encrypt(_) => Attributes::ENCRYPT,
+            Capability::Encrypt(_) | Capability::Encapsulate => Attributes::ENCRYPT,
             Capability::Wrap(Wrapping::Basic(_) | Wrapping::AesPadded) => Attributes::WRAP,
             Capability::Derive(_) => Attributes::DERIVE,
             _ => Attributes::NONE,
@@ -75,6 +75,7 @@ fn engine_names(capability: Capability) -> Vec<String> {
             "rsa-pkcs1".into()
         }
         Capability::Sign(SignAlgorithm::Ecdsa(..), Input::Digest) => "ecdsa".into(),
+        Capability::Sign(mu @ SignAlgorithm::MlDsaMu, _) => mu.to_string(),
         Capability::Sign(_, Input::Digest) => "rsa-pss".into(),
         Capability::Sign(SignAlgorithm::RsaPss { hash, .. }, _) => format!("rsa-pss-{hash}"),
         Capability::Sign(algorithm, _) => algorithm.to_string(),
@@ -93,6 +94,7 @@ fn engine_names(capability: Capability) -> Vec<String> {
         }
         Capability::Derive(DeriveMechanism::Hkdf { .. }) => "hkdf".into(),
         Capability::Derive(DeriveMechanism::CounterKdf { .. }) => "sp800-108".into(),
+        Capability::Encapsulate => ML_KEM_MECHANISM.into(),
         Capability::Digest(_) | Capability::GenerateKey | Capability::GenerateKeyPair => {
             return Vec::new();
         }

@@ -71,6 +71,21 @@ impl Mechanism {
         }
     }
 
+    /// Checks the mechanism of `C_EncapsulateKey` and `C_DecapsulateKey`.
+    ///
+    /// # Errors
+    ///
+    /// `CKR_MECHANISM_INVALID`, `CKR_MECHANISM_PARAM_INVALID`.
+    pub(crate) fn check_encapsulation(&self) -> Result<()> {
+        if !table::capabilities(self.kind)?.contains(&Capability::Encapsulate) {
+            return Err(self.unsupported_use("encapsulate keys"));
+        }
+        match self.parameter {
+            Parameter::None => Ok(()),
+            _ => Err(invalid_parameter("CKM_ML_KEM has no parameter")),
+        }
+    }
+
     /// Returns the engine's algorithm for `C_WrapKey` and `C_UnwrapKey`, or `None` for
     /// RSAES-PKCS1-v1_5.
     ///

@@ -3,28 +3,29 @@
 use std::borrow::Cow;
 
 use cryptoki_sys::{
-    CK_FLAGS, CK_MECHANISM_TYPE, CK_ULONG, CKF_DECRYPT, CKF_DERIVE, CKF_DIGEST, CKF_EC_F_P,
-    CKF_EC_OID, CKF_EC_UNCOMPRESS, CKF_ENCRYPT, CKF_GENERATE, CKF_GENERATE_KEY_PAIR,
-    CKF_MESSAGE_DECRYPT, CKF_MESSAGE_ENCRYPT, CKF_MESSAGE_SIGN, CKF_MESSAGE_VERIFY, CKF_SIGN,
-    CKF_UNWRAP, CKF_VERIFY, CKF_WRAP, CKM_AES_CBC, CKM_AES_CBC_PAD, CKM_AES_CMAC,
-    CKM_AES_CMAC_GENERAL, CKM_AES_CTR, CKM_AES_ECB, CKM_AES_GCM, CKM_AES_KEY_GEN, CKM_AES_KEY_WRAP,
-    CKM_AES_KEY_WRAP_KWP, CKM_AES_KEY_WRAP_PAD, CKM_EC_EDWARDS_KEY_PAIR_GEN, CKM_EC_KEY_PAIR_GEN,
-    CKM_ECDH1_COFACTOR_DERIVE, CKM_ECDH1_DERIVE, CKM_ECDSA, CKM_ECDSA_SHA1, CKM_ECDSA_SHA3_224,
-    CKM_ECDSA_SHA3_256, CKM_ECDSA_SHA3_384, CKM_ECDSA_SHA3_512, CKM_ECDSA_SHA224, CKM_ECDSA_SHA256,
-    CKM_ECDSA_SHA384, CKM_ECDSA_SHA512, CKM_EDDSA, CKM_GENERIC_SECRET_KEY_GEN, CKM_HKDF_DERIVE,
-    CKM_ML_DSA, CKM_ML_DSA_KEY_PAIR_GEN, CKM_RSA_AES_KEY_WRAP, CKM_RSA_PKCS,
-    CKM_RSA_PKCS_KEY_PAIR_GEN, CKM_RSA_PKCS_OAEP, CKM_RSA_PKCS_PSS, CKM_RSA_X9_31_KEY_PAIR_GEN,
-    CKM_SHA_1, CKM_SHA_1_HMAC, CKM_SHA_1_HMAC_GENERAL, CKM_SHA1_RSA_PKCS, CKM_SHA1_RSA_PKCS_PSS,
-    CKM_SHA3_224, CKM_SHA3_224_HMAC, CKM_SHA3_224_HMAC_GENERAL, CKM_SHA3_224_RSA_PKCS,
-    CKM_SHA3_224_RSA_PKCS_PSS, CKM_SHA3_256, CKM_SHA3_256_HMAC, CKM_SHA3_256_HMAC_GENERAL,
-    CKM_SHA3_256_RSA_PKCS, CKM_SHA3_256_RSA_PKCS_PSS, CKM_SHA3_384, CKM_SHA3_384_HMAC,
-    CKM_SHA3_384_HMAC_GENERAL, CKM_SHA3_384_RSA_PKCS, CKM_SHA3_384_RSA_PKCS_PSS, CKM_SHA3_512,
-    CKM_SHA3_512_HMAC, CKM_SHA3_512_HMAC_GENERAL, CKM_SHA3_512_RSA_PKCS, CKM_SHA3_512_RSA_PKCS_PSS,
-    CKM_SHA224, CKM_SHA224_HMAC, CKM_SHA224_HMAC_GENERAL, CKM_SHA224_RSA_PKCS,
-    CKM_SHA224_RSA_PKCS_PSS, CKM_SHA256, CKM_SHA256_HMAC, CKM_SHA256_HMAC_GENERAL,
-    CKM_SHA256_RSA_PKCS, CKM_SHA256_RSA_PKCS_PSS, CKM_SHA384, CKM_SHA384_HMAC,
-    CKM_SHA384_HMAC_GENERAL, CKM_SHA384_RSA_PKCS, CKM_SHA384_RSA_PKCS_PSS, CKM_SHA512,
-    CKM_SHA512_HMAC, CKM_SHA512_HMAC_GENERAL, CKM_SHA512_RSA_PKCS, CKM_SHA512_RSA_PKCS_PSS,
+    CK_FLAGS, CK_MECHANISM_TYPE, CK_ULONG, CKF_DECAPSULATE, CKF_DECRYPT, CKF_DERIVE, CKF_DIGEST,
+    CKF_EC_F_P, CKF_EC_OID, CKF_EC_UNCOMPRESS, CKF_ENCAPSULATE, CKF_ENCRYPT, CKF_GENERATE,
+    CKF_GENERATE_KEY_PAIR, CKF_MESSAGE_DECRYPT, CKF_MESSAGE_ENCRYPT, CKF_MESSAGE_SIGN,
+    CKF_MESSAGE_VERIFY, CKF_SIGN, CKF_UNWRAP, CKF_VERIFY, CKF_WRAP, CKM_AES_CBC, CKM_AES_CBC_PAD,
+    CKM_AES_CMAC, CKM_AES_CMAC_GENERAL, CKM_AES_CTR, CKM_AES_ECB, CKM_AES_GCM, CKM_AES_KEY_GEN,
+    CKM_AES_KEY_WRAP, CKM_AES_KEY_WRAP_KWP, CKM_AES_KEY_WRAP_PAD, CKM_EC_EDWARDS_KEY_PAIR_GEN,
+    CKM_EC_KEY_PAIR_GEN, CKM_ECDH1_COFACTOR_DERIVE, CKM_ECDH1_DERIVE, CKM_ECDSA, CKM_ECDSA_SHA1,
+    CKM_ECDSA_SHA3_224, CKM_ECDSA_SHA3_256, CKM_ECDSA_SHA3_384, CKM_ECDSA_SHA3_512,
+    CKM_ECDSA_SHA224, CKM_ECDSA_SHA256, CKM_ECDSA_SHA384, CKM_ECDSA_SHA512, CKM_EDDSA,
+    CKM_GENERIC_SECRET_KEY_GEN, CKM_HKDF_DERIVE, CKM_ML_DSA, CKM_ML_DSA_KEY_PAIR_GEN, CKM_ML_KEM,
+    CKM_ML_KEM_KEY_PAIR_GEN, CKM_RSA_AES_KEY_WRAP, CKM_RSA_PKCS, CKM_RSA_PKCS_KEY_PAIR_GEN,
+    CKM_RSA_PKCS_OAEP, CKM_RSA_PKCS_PSS, CKM_RSA_X9_31_KEY_PAIR_GEN, CKM_SHA_1, CKM_SHA_1_HMAC,
+    CKM_SHA_1_HMAC_GENERAL, CKM_SHA1_RSA_PKCS, CKM_SHA1_RSA_PKCS_PSS, CKM_SHA3_224,
+    CKM_SHA3_224_HMAC, CKM_SHA3_224_HMAC_GENERAL, CKM_SHA3_224_RSA_PKCS, CKM_SHA3_224_RSA_PKCS_PSS,
+    CKM_SHA3_256, CKM_SHA3_256_HMAC, CKM_SHA3_256_HMAC_GENERAL, CKM_SHA3_256_RSA_PKCS,
+    CKM_SHA3_256_RSA_PKCS_PSS, CKM_SHA3_384, CKM_SHA3_384_HMAC, CKM_SHA3_384_HMAC_GENERAL,
+    CKM_SHA3_384_RSA_PKCS, CKM_SHA3_384_RSA_PKCS_PSS, CKM_SHA3_512, CKM_SHA3_512_HMAC,
+    CKM_SHA3_512_HMAC_GENERAL, CKM_SHA3_512_RSA_PKCS, CKM_SHA3_512_RSA_PKCS_PSS, CKM_SHA224,
+    CKM_SHA224_HMAC, CKM_SHA224_HMAC_GENERAL, CKM_SHA224_RSA_PKCS, CKM_SHA224_RSA_PKCS_PSS,
+    CKM_SHA256, CKM_SHA256_HMAC, CKM_SHA256_HMAC_GENERAL, CKM_SHA256_RSA_PKCS,
+    CKM_SHA256_RSA_PKCS_PSS, CKM_SHA384, CKM_SHA384_HMAC, CKM_SHA384_HMAC_GENERAL,
+    CKM_SHA384_RSA_PKCS, CKM_SHA384_RSA_PKCS_PSS, CKM_SHA512, CKM_SHA512_HMAC,
+    CKM_SHA512_HMAC_GENERAL, CKM_SHA512_RSA_PKCS, CKM_SHA512_RSA_PKCS_PSS,
     CKM_SP800_108_COUNTER_KDF, CKR_MECHANISM_INVALID, CKR_MECHANISM_PARAM_INVALID,
 };
 use keycore_wire::HashAlgorithm::{
@@ -36,11 +37,13 @@ use keycore_wire::{
     KeyClass, KeyInfo, MAX_GENERIC_SECRET, SignatureScheme, UsageOption, WrapMechanism,
 };
 
-use self::Capability::{Derive, Digest, Encrypt, GenerateKey, GenerateKeyPair, Sign, Wrap};
+use self::Capability::{
+    Derive, Digest, Encapsulate, Encrypt, GenerateKey, GenerateKeyPair, Sign, Wrap,
+};
 use crate::fault::{Fault, Result};
 use crate::vendor::{
     CKM_CLOUDHSM_AES_GCM, CKM_CLOUDHSM_AES_KEY_WRAP_NO_PAD, CKM_CLOUDHSM_AES_KEY_WRAP_PKCS5_PAD,
-    CKM_CLOUDHSM_AES_KEY_WRAP_ZERO_PAD, CKM_CLOUDHSM_SP800_108_COUNTER_KDF,
+    CKM_CLOUDHSM_AES_KEY_WRAP_ZERO_PAD, CKM_CLOUDHSM_SP800_108_COUNTER_KDF, CKM_ML_DSA_EXTERNAL_MU,
 };
 
 /// `CK_MECHANISM_INFO`.
@@ -74,6 +77,8 @@ pub(crate) enum Capability {
     /// Wraps and unwraps keys.
     Wrap(Wrapping),
     Derive(DeriveMechanism<'static>),
+    /// Encapsulates and decapsulates with ML-KEM.
+    Encapsulate,
     GenerateKey,
     GenerateKeyPair,
 }
@@ -93,7 +98,7 @@ pub(crate) enum Wrapping {
 pub(crate) enum Input {
     /// A message, which is hashed locally.
     Message,
-    /// A digest that the caller has computed.
+    /// A digest, or ML-DSA's mu, that the caller has computed.
     Digest,
     /// A DigestInfo, which names the hash.
     DigestInfo,
@@ -111,6 +116,7 @@ enum KeyTypes {
     Ec,
     Ed25519,
     MlDsa,
+    MlKem,
     Aes,
     Generic,
     /// AES keys and generic secrets.
@@ -199,6 +205,9 @@ static TABLE: &[Entry] = &[
     row!(CKM_EDDSA, Ed25519, &[Sign(SignAlgorithm::Ed25519, Input::Raw)]),
     row!(CKM_ML_DSA_KEY_PAIR_GEN, MlDsa, &[GenerateKeyPair]),
     row!(CKM_ML_DSA, MlDsa, &[Sign(SignAlgorithm::MlDsa, Input::Raw)]),
+    row!(CKM_ML_DSA_EXTERNAL_MU, MlDsa, &[Sign(SignAlgorithm::MlDsaMu, Input::Digest)]),
+    row!(CKM_ML_KEM_KEY_PAIR_GEN, MlKem, &[GenerateKeyPair]),
+    row!(CKM_ML_KEM, MlKem, &[Encapsulate]),
     row!(CKM_AES_KEY_GEN, Aes, &[GenerateKey]),
     row!(CKM_AES_GCM, Aes, GCM),
     row!(CKM_AES_CBC_PAD, Aes, &[Encrypt(CipherMechanism::AesCbcPad)]),
@@ -342,6 +351,7 @@ impl Capability {
             Self::Wrap(Wrapping::RsaPkcs1) => CKF_WRAP,
             Self::Wrap(_) => CKF_WRAP | CKF_UNWRAP,
             Self::Derive(_) => CKF_DERIVE,
+            Self::Encapsulate => CKF_ENCAPSULATE | CKF_DECAPSULATE,
             Self::GenerateKey => CKF_GENERATE,
             Self::GenerateKeyPair => CKF_GENERATE_KEY_PAIR,
         }
@@ -384,6 +394,7 @@ impl Capability {
             Self::Derive(mechanism) => {
                 attributes.has_any(Attributes::DERIVE) && mechanism.supports_key(algorithm)
             }
+            Self::Encapsulate => attributes.has_any(Attributes::ENCRYPT) && algorithm.is_ml_kem(),
             Self::Digest(_) | Self::GenerateKey | Self::GenerateKeyPair => false,
         }
     }
@@ -397,6 +408,7 @@ impl KeyTypes {
             Self::Ec => algorithm.is_ec(),
             Self::Ed25519 => algorithm == KeyAlgorithm::Ed25519,
             Self::MlDsa => algorithm.is_ml_dsa(),
+            Self::MlKem => algorithm.is_ml_kem(),
             Self::Aes => algorithm.is_aes(),
             Self::Generic => matches!(algorithm, KeyAlgorithm::GenericSecret(_)),
             Self::Secret => algorithm.class() == KeyClass::SecretKey,
@@ -422,7 +434,7 @@ impl KeyTypes {
 }
 
 /// Returns the key size: in bits for RSA and elliptic curves, and in bytes for secret keys and
-/// ML-DSA public keys.
+/// the public keys of ML-DSA and ML-KEM.
 fn size(algorithm: KeyAlgorithm) -> CK_ULONG {
     match algorithm {
         KeyAlgorithm::Rsa2048 => 2048,
@@ -435,6 +447,9 @@ fn size(algorithm: KeyAlgorithm) -> CK_ULONG {
         KeyAlgorithm::MlDsa44 => 1312,
         KeyAlgorithm::MlDsa65 => 1952,
         KeyAlgorithm::MlDsa87 => 2592,
+        KeyAlgorithm::MlKem512 => 800,
+        KeyAlgorithm::MlKem768 => 1184,
+        KeyAlgorithm::MlKem1024 => 1568,
         KeyAlgorithm::Aes128 => 16,
         KeyAlgorithm::Aes192 => 24,
         KeyAlgorithm::Aes256 => 32,
@@ -518,7 +533,7 @@ mod tests {
                 Wrap(Wrapping::Basic(mechanism)) => Some(format!("wrap {mechanism}")),
                 Derive(mechanism) => Some(format!("derive {mechanism}")),
                 Digest(hash) => Some(format!("digest {}", hash.digest_len())),
-                Wrap(_) | Sign(..) | GenerateKey | GenerateKeyPair => None,
+                Wrap(_) | Sign(..) | Encapsulate | GenerateKey | GenerateKeyPair => None,
             })
             .map(without_hash)
             .collect();

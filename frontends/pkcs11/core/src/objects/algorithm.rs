@@ -2,7 +2,7 @@
 
 use cryptoki_sys::{
     CK_KEY_TYPE, CK_ULONG, CKA_EC_PARAMS, CKA_MODULUS_BITS, CKA_PARAMETER_SET, CKA_PUBLIC_EXPONENT,
-    CKA_VALUE_LEN, CKK_AES, CKK_EC, CKK_EC_EDWARDS, CKK_ML_DSA, CKK_RSA, CKP_ML_DSA_44,
+    CKA_VALUE_LEN, CKK_AES, CKK_EC, CKK_EC_EDWARDS, CKK_ML_DSA, CKK_ML_KEM, CKK_RSA, CKP_ML_DSA_44,
     CKP_ML_DSA_65, CKP_ML_DSA_87, CKR_ATTRIBUTE_VALUE_INVALID, CKR_CURVE_NOT_SUPPORTED,
     CKR_KEY_SIZE_RANGE,
 };
@@ -11,7 +11,7 @@ use keycore_wire::{KeyAlgorithm, MAX_GENERIC_SECRET};
 
 use crate::fault::{Fault, Result};
 use crate::objects::private_key::is_generic;
-use crate::objects::public_key::is_ed25519;
+use crate::objects::public_key::{is_ed25519, ml_kem};
 use crate::template::Template;
 
 /// Returns an algorithm of this key type, for rules that don't depend on the size.
@@ -21,6 +21,7 @@ pub(crate) fn representative(key_type: CK_KEY_TYPE) -> Result<KeyAlgorithm> {
         CKK_EC => Ok(KeyAlgorithm::P256),
         CKK_EC_EDWARDS => Ok(KeyAlgorithm::Ed25519),
         CKK_ML_DSA => Ok(KeyAlgorithm::MlDsa44),
+        CKK_ML_KEM => Ok(KeyAlgorithm::MlKem768),
         CKK_AES => Ok(KeyAlgorithm::Aes256),
         _ if is_generic(key_type) => Ok(KeyAlgorithm::GenericSecret(32)),
         _ => {
@@ -44,6 +45,7 @@ pub(crate) fn from_template(key_type: CK_KEY_TYPE, template: &Template) -> Resul
         }
         CKK_EC_EDWARDS => Err(unsupported_curve()),
         CKK_ML_DSA => ml_dsa(template),
+        CKK_ML_KEM => ml_kem(template).map(|(algorithm, _)| algorithm),
         _ => secret_key_algorithm(key_type, template.required_number(CKA_VALUE_LEN)?),
     }
 }

@@ -16,8 +16,9 @@ use cryptoki_sys::{
     CKA_TRUSTED, CKA_UNIQUE_ID, CKA_UNWRAP, CKA_UNWRAP_TEMPLATE, CKA_URL, CKA_VALUE, CKA_VALUE_LEN,
     CKA_VERIFY, CKA_VERIFY_RECOVER, CKA_WRAP, CKA_WRAP_TEMPLATE, CKA_WRAP_WITH_TRUSTED, CKC_X_509,
     CKK_AES, CKK_GENERIC_SECRET, CKM_AES_KEY_GEN, CKM_EC_EDWARDS_KEY_PAIR_GEN, CKM_EC_KEY_PAIR_GEN,
-    CKM_GENERIC_SECRET_KEY_GEN, CKM_ML_DSA_KEY_PAIR_GEN, CKM_RSA_PKCS_KEY_PAIR_GEN, CKM_SHA_1,
-    CKO_CERTIFICATE, CKO_DATA, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY, CKO_SECRET_KEY,
+    CKM_GENERIC_SECRET_KEY_GEN, CKM_ML_DSA_KEY_PAIR_GEN, CKM_ML_KEM_KEY_PAIR_GEN,
+    CKM_RSA_PKCS_KEY_PAIR_GEN, CKM_SHA_1, CKO_CERTIFICATE, CKO_DATA, CKO_PRIVATE_KEY,
+    CKO_PUBLIC_KEY, CKO_SECRET_KEY,
 };
 use keycore_wire::{
     Attribute, AttributeTemplate, Attributes, GivenId, KeyAlgorithm, ObjectClass, ObjectContent,
@@ -48,6 +49,8 @@ enum Source {
     Always(bool),
     /// Whether the key has any of these engine attributes.
     Has(Attributes),
+    /// Whether the key has the engine attribute that [`engine_attribute`] names for its type.
+    Cipher,
     /// The value is empty.
     Empty,
     /// Taken from the public key, if the key type has the attribute.
@@ -58,7 +61,7 @@ enum Source {
     Secret(fn(KeyAlgorithm) -> bool),
 }
 
-use Source::{Always, Computed, Empty, Has, PublicKey, Secret};
+use Source::{Always, Cipher, Computed, Empty, Has, PublicKey, Secret};
 
 const fn has(attribute: Attribute) -> Source {
     Has(Attributes::of(&[attribute]))
@@ -93,14 +96,14 @@ const KEY_ATTRIBUTES: &[(CK_ATTRIBUTE_TYPE, KeyClasses, Source)] = &[
     (CKA_VERIFY,              PUBLIC,  Has(VERIFIES)),
     (CKA_VERIFY,              SECRET,  has(Attribute::Verify)),
     (CKA_VERIFY_RECOVER,      PUBLIC,  Always(false)),
-    (CKA_ENCRYPT,             PUBLIC + SECRET,  has(Attribute::Encrypt)),
-    (CKA_DECRYPT,             NON_PUBLIC,  has(Attribute::Decrypt)),
+    (CKA_ENCRYPT,             PUBLIC + SECRET,  Cipher),
+    (CKA_DECRYPT,             NON_PUBLIC,  Cipher),
     (CKA_WRAP,                PUBLIC + SECRET,  has(Attribute::Wrap)),
     (CKA_UNWRAP,              NON_PUBLIC,  has(Attribute::Unwrap)),
     (CKA_DERIVE,              NON_PUBLIC,  has(Attribute::Derive)),
     (CKA_DERIVE,              PUBLIC,  Always(false)),
-    (CKA_ENCAPSULATE,         PUBLIC,  Always(false)),
-    (CKA_DECAPSULATE,         PRIVATE, Always(false)),
+    (CKA_ENCAPSULATE,         PUBLIC,  Cipher),
+    (CKA_DECAPSULATE,         PRIVATE, Cipher),
 
     (CKA_HSM_SHA1_SIGN,       PRIVATE, Computed(|key| flag(key.usage.contains(&UsageOption::Sha1Sign)))),
     (CKA_HSM_READABLE_SECRETS, PRIVATE, Computed(|key| {
@@ -134,7 +137,7 @@ const KEY_ATTRIBUTES: &[(CK_ATTRIBUTE_TYPE, KeyClasses, Source)] = &[
 
     (CKA_VALUE,               PRIVATE, Secret(|algorithm| !algorithm.is_rsa())),
     (CKA_VALUE,               SECRET,  Secret(|_| true)),
-    (CKA_SEED,                PRIVATE, Secret(KeyAlgorithm::is_ml_dsa)),
+    (CKA_SEED,                PRIVATE, Secret(|key| key.is_ml_dsa() || key.is_ml_kem())),
     (CKA_PRIVATE_EXPONENT,    PRIVATE, Secret(KeyAlgorithm::is_rsa)),
     (CKA_PRIME_1,             PRIVATE, Secret(KeyAlgorithm::is_rsa)),
     (CKA_PRIME_2,             PRIVATE, Secret(KeyAlgorithm::is_rsa)),
@@ -294,6 +297,10 @@ impl Key {
                 Some((_, _, source)) => match source {
                     Always(on) => flag(*on),
                     Has(attributes) => flag(self.attributes().has_any(*attributes)),
+                    Cipher => {
+                        let usage = engine_attribute(kind, self.info.algorithm);
+                        flag(usage.is_some_and(|usage| self.attributes().has(usage)))
+                    }
                     Empty => Some(Vec::new()),
                     PublicKey => public_key::attribute(&self.spki, kind),
                     Computed(compute) => compute(self),
@@ -326,6 +333,11 @@ impl Key {
             }
             // Metadata can take these away, but not grant them.
             CKA_ENCRYPT | CKA_WRAP | CKA_COPYABLE if stored != Some(&[0]) => None,
+            CKA_ENCAPSULATE | CKA_DECAPSULATE
+                if self.info.algorithm.is_ml_kem() && stored != Some(&[0]) =>
+            {
+                None
+            }
             _ => stored.filter(|_| is_metadata(part, kind)),
         }
     }
@@ -400,6 +412,9 @@ pub(crate) fn content_attribute(
             .iter()
             .find(|row| row.0 == kind && row.1.contains(&content.class))?;
         match row.2 {
+            Fallback::Flag(_) if kind == CKA_ENCAPSULATE => {
+                flag(public_key::ml_kem_algorithm(&content.value).is_some())
+            }
             Fallback::Flag(on) => flag(on),
             Fallback::Number(value) => number(value),
             Fallback::Empty => Some(Vec::new()),
@@ -450,6 +465,17 @@ pub(crate) const TEMPLATE_ATTRIBUTES: &[(CK_ATTRIBUTE_TYPE, Attribute)] = &[
     (CKA_LOCAL, Attribute::Local),
 ];
 
+/// Returns the engine's attribute for a boolean attribute of a key, if there is one. The engine's
+/// `encrypt` and `decrypt` are `CKA_ENCAPSULATE` and `CKA_DECAPSULATE` on an ML-KEM key.
+pub(crate) fn engine_attribute(kind: CK_ATTRIBUTE_TYPE, key: KeyAlgorithm) -> Option<Attribute> {
+    match kind {
+        CKA_ENCAPSULATE if key.is_ml_kem() => Some(Attribute::Encrypt),
+        CKA_DECAPSULATE if key.is_ml_kem() => Some(Attribute::Decrypt),
+        CKA_ENCRYPT | CKA_DECRYPT if key.is_ml_kem() => None,
+        _ => TEMPLATE_ATTRIBUTES.iter().find(|row| row.0 == kind).map(|row| row.1),
+    }
+}
+
 /// The boolean attributes that are usage options of the engine.
 pub(crate) const OPTION_ATTRIBUTES: [(CK_ATTRIBUTE_TYPE, UsageOption); 2] = [
     (CKA_HSM_SHA1_SIGN, UsageOption::Sha1Sign),
@@ -498,6 +524,7 @@ fn generation_mechanism(key: &Key) -> CK_MECHANISM_TYPE {
         algorithm if algorithm.is_rsa() => CKM_RSA_PKCS_KEY_PAIR_GEN,
         algorithm if algorithm.is_ec() => CKM_EC_KEY_PAIR_GEN,
         algorithm if algorithm.is_ml_dsa() => CKM_ML_DSA_KEY_PAIR_GEN,
+        algorithm if algorithm.is_ml_kem() => CKM_ML_KEM_KEY_PAIR_GEN,
         algorithm if algorithm.is_aes() => CKM_AES_KEY_GEN,
         KeyAlgorithm::Ed25519 => CKM_EC_EDWARDS_KEY_PAIR_GEN,
         _ => CKM_GENERIC_SECRET_KEY_GEN,

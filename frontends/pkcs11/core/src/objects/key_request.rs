@@ -5,9 +5,9 @@ use cryptoki_sys::{
     CKA_COPYABLE, CKA_DESTROYABLE, CKA_EC_POINT, CKA_ENCRYPT, CKA_EXTRACTABLE, CKA_ID,
     CKA_KEY_TYPE, CKA_LABEL, CKA_MODIFIABLE, CKA_MODULUS, CKA_PUBLIC_EXPONENT, CKA_PUBLIC_KEY_INFO,
     CKA_SENSITIVE, CKA_TOKEN, CKA_UNWRAP_TEMPLATE, CKA_VALUE, CKA_VALUE_LEN, CKA_WRAP,
-    CKA_WRAP_TEMPLATE, CKA_WRAP_WITH_TRUSTED, CKK_AES, CKK_EC, CKK_GENERIC_SECRET, CKK_RSA,
-    CKM_RSA_PKCS, CKM_SHA1_RSA_PKCS, CKM_SHA1_RSA_PKCS_PSS, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY,
-    CKO_SECRET_KEY, CKR_TEMPLATE_INCOMPLETE, CKR_TEMPLATE_INCONSISTENT,
+    CKA_WRAP_TEMPLATE, CKA_WRAP_WITH_TRUSTED, CKK_AES, CKK_EC, CKK_GENERIC_SECRET, CKK_ML_KEM,
+    CKK_RSA, CKM_RSA_PKCS, CKM_SHA1_RSA_PKCS, CKM_SHA1_RSA_PKCS_PSS, CKO_PRIVATE_KEY,
+    CKO_PUBLIC_KEY, CKO_SECRET_KEY, CKR_TEMPLATE_INCOMPLETE, CKR_TEMPLATE_INCONSISTENT,
 };
 use keycore_wire::{
     Attribute, Attributes, ExpectedKey, KeyAlgorithm, KeyLabel, KeyMetadata, KeyOptions,
@@ -180,6 +180,10 @@ impl KeyRequest {
             (UsageOption::ReadableSecrets, CKK_EC) => {
                 slot_adds(KeyOption::ReadableSecrets, Attribute::Derive)
             }
+            // Most unwrapping keys can't give this option.
+            (UsageOption::ReadableSecrets, CKK_ML_KEM) if self.call != Call::Unwrap => {
+                slot_adds(KeyOption::ReadableSecrets, Attribute::Decrypt)
+            }
             _ => false,
         };
         let options = OPTION_ATTRIBUTES.into_iter();
@@ -267,6 +271,11 @@ impl KeyRequest {
 
     /// Lists the attributes of a key that are not as its templates request.
     fn differences(&self, attributes: Attributes) -> Option<String> {
+        // On an ML-KEM key, these mean encapsulation, which is always as requested.
+        let attributes = match self.key_type {
+            CKK_ML_KEM => attributes.without(Attributes::ENCRYPT),
+            _ => attributes,
+        };
         let flags = TEMPLATE_ATTRIBUTES.iter().map(|(kind, flag)| (*kind, attributes.has(*flag)));
         let copyable = (CKA_COPYABLE, is_copyable(attributes) && self.flag_or(CKA_COPYABLE, true));
         let own = flags.chain([copyable]).filter(|(kind, on)| self.flag_or(*kind, *on) != *on);
@@ -339,7 +348,7 @@ impl KeyRequest {
             || has(CKA_EC_POINT)
             || self.call == Call::Unwrap && has(CKA_MODULUS)
         {
-            // For ML-DSA, CKA_VALUE would be read as the public key.
+            // For ML-DSA and ML-KEM, CKA_VALUE would be read as the public key.
             let mut public = template.clone().without(CKA_VALUE);
             if self.key_type == CKK_RSA && !has(CKA_PUBLIC_EXPONENT) {
                 public = public.replacing(CKA_PUBLIC_EXPONENT, vec![1, 0, 1]);

@@ -3,9 +3,9 @@
 use cryptoki_sys::{
     CK_KEY_TYPE, CKA_COEFFICIENT, CKA_EC_PARAMS, CKA_EXPONENT_1, CKA_EXPONENT_2, CKA_MODULUS,
     CKA_PARAMETER_SET, CKA_PRIME_1, CKA_PRIME_2, CKA_PRIVATE_EXPONENT, CKA_PUBLIC_EXPONENT,
-    CKA_SEED, CKA_VALUE, CKK_AES, CKK_EC, CKK_EC_EDWARDS, CKK_GENERIC_SECRET, CKK_ML_DSA, CKK_RSA,
-    CKK_SHA_1_HMAC, CKK_SHA3_224_HMAC, CKK_SHA3_256_HMAC, CKK_SHA3_384_HMAC, CKK_SHA3_512_HMAC,
-    CKK_SHA224_HMAC, CKK_SHA256_HMAC, CKK_SHA384_HMAC, CKK_SHA512_HMAC,
+    CKA_SEED, CKA_VALUE, CKK_AES, CKK_EC, CKK_EC_EDWARDS, CKK_GENERIC_SECRET, CKK_ML_DSA,
+    CKK_ML_KEM, CKK_RSA, CKK_SHA_1_HMAC, CKK_SHA3_224_HMAC, CKK_SHA3_256_HMAC, CKK_SHA3_384_HMAC,
+    CKK_SHA3_512_HMAC, CKK_SHA224_HMAC, CKK_SHA256_HMAC, CKK_SHA384_HMAC, CKK_SHA512_HMAC,
     CKR_ATTRIBUTE_VALUE_INVALID, CKR_CURVE_NOT_SUPPORTED,
 };
 use keycore_wire::der::{
@@ -20,11 +20,11 @@ use zeroize::Zeroizing;
 
 use crate::ec_point::strip_octet_string;
 use crate::fault::{Fault, Result};
-use crate::objects::public_key::{is_ed25519, ml_dsa};
+use crate::objects::public_key::{is_ed25519, ml_dsa, ml_kem};
 use crate::objects::rules;
 use crate::template::Template;
 
-/// Tag of the seed in an ML-DSA private key (RFC 9881, section 6).
+/// Tag of the seed in an ML-DSA or ML-KEM private key (RFC 9881 and RFC 9935, section 6).
 const SEED: u8 = 0x80;
 
 /// Reads a secret key from a template.
@@ -69,15 +69,23 @@ pub(crate) fn pkcs8(key_type: CK_KEY_TYPE, template: &Template) -> Result<PlainK
         }
         CKK_ML_DSA => {
             let algorithm = ml_dsa(template.number(CKA_PARAMETER_SET)?)?;
-            let key = match template.bytes(CKA_SEED) {
-                Some(seed) if !seed.is_empty() => secret_element(SEED, &[seed]),
-                _ => secret_element(OCTET_STRING, &[template.required(CKA_VALUE)?]),
-            };
-            private_key_info(algorithm, &[], &key)
+            private_key_info(algorithm, &[], &seed_or_expanded(template)?)
         }
-        _ => return Err(invalid("the private key type must be RSA, EC, EC_EDWARDS or ML_DSA")),
+        CKK_ML_KEM => private_key_info(ml_kem(template)?.1, &[], &seed_or_expanded(template)?),
+        _ => {
+            let reason = "the private key type must be RSA, EC, EC_EDWARDS, ML_DSA or ML_KEM";
+            return Err(invalid(reason));
+        }
     };
     Ok(PlainKey::Pkcs8(Secret::from(pkcs8)))
+}
+
+/// Encodes the seed of an ML-DSA or ML-KEM key, or else its expanded form.
+fn seed_or_expanded(template: &Template) -> Result<Zeroizing<Vec<u8>>> {
+    match template.bytes(CKA_SEED) {
+        Some(seed) if !seed.is_empty() => Ok(secret_element(SEED, &[seed])),
+        _ => Ok(secret_element(OCTET_STRING, &[template.required(CKA_VALUE)?])),
+    }
 }
 
 /// Encodes an RSA key. Recovers the primes and CRT values if they are missing.

@@ -4,14 +4,16 @@ use aws_lc_rs::digest::{SHA256, digest};
 use cryptoki_sys::{
     CK_ATTRIBUTE_TYPE, CK_KEY_TYPE, CK_ULONG, CKA_EC_PARAMS, CKA_EC_POINT, CKA_KEY_TYPE,
     CKA_MODULUS, CKA_MODULUS_BITS, CKA_PARAMETER_SET, CKA_PUBLIC_EXPONENT, CKA_PUBLIC_KEY_INFO,
-    CKA_VALUE, CKK_EC, CKK_EC_EDWARDS, CKK_ML_DSA, CKK_RSA, CKP_ML_DSA_44, CKP_ML_DSA_65,
-    CKP_ML_DSA_87, CKR_ATTRIBUTE_VALUE_INVALID,
+    CKA_VALUE, CKK_EC, CKK_EC_EDWARDS, CKK_ML_DSA, CKK_ML_KEM, CKK_RSA, CKP_ML_DSA_44,
+    CKP_ML_DSA_65, CKP_ML_DSA_87, CKP_ML_KEM_512, CKP_ML_KEM_768, CKP_ML_KEM_1024,
+    CKR_ATTRIBUTE_VALUE_INVALID,
 };
-use keycore_wire::SpkiSha256;
 use keycore_wire::der::{
-    BIT_STRING, EC_PUBLIC_KEY, ED25519, INTEGER, ML_DSA_44, ML_DSA_65, ML_DSA_87, NULL,
-    OBJECT_IDENTIFIER, OCTET_STRING, PublicKeyInfo, RSA_ENCRYPTION, Reader, SEQUENCE, element,
+    BIT_STRING, EC_PUBLIC_KEY, ED25519, INTEGER, ML_DSA_44, ML_DSA_65, ML_DSA_87, ML_KEM_512,
+    ML_KEM_768, ML_KEM_1024, NULL, OBJECT_IDENTIFIER, OCTET_STRING, PublicKeyInfo, RSA_ENCRYPTION,
+    Reader, SEQUENCE, element,
 };
+use keycore_wire::{KeyAlgorithm, SpkiSha256};
 
 use crate::ec_point::strip_octet_string;
 use crate::fault::{Fault, Result};
@@ -24,6 +26,13 @@ const EDWARDS25519: &[u8] = b"\x13\x0cedwards25519";
 /// The parameter sets of ML-DSA.
 const ML_DSA: [(CK_ULONG, &[u8]); 3] =
     [(CKP_ML_DSA_44, ML_DSA_44), (CKP_ML_DSA_65, ML_DSA_65), (CKP_ML_DSA_87, ML_DSA_87)];
+
+/// The parameter sets of ML-KEM.
+const ML_KEM: [(CK_ULONG, KeyAlgorithm, &[u8]); 3] = [
+    (CKP_ML_KEM_512, KeyAlgorithm::MlKem512, ML_KEM_512),
+    (CKP_ML_KEM_768, KeyAlgorithm::MlKem768, ML_KEM_768),
+    (CKP_ML_KEM_1024, KeyAlgorithm::MlKem1024, ML_KEM_1024),
+];
 
 /// Derives an attribute from a SubjectPublicKeyInfo. Returns `None` if the key type lacks it.
 pub(crate) fn attribute(spki: &[u8], kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>> {
@@ -42,7 +51,10 @@ pub(crate) fn attribute(spki: &[u8], kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>>
         (CKK_ML_DSA, CKA_PARAMETER_SET) => {
             ML_DSA.iter().find(|(_, id)| *id == key.algorithm).map(|(set, _)| number(*set))
         }
-        (CKK_ML_DSA, CKA_VALUE) => Some(key.bits.to_vec()),
+        (CKK_ML_KEM, CKA_PARAMETER_SET) => {
+            ML_KEM.iter().find(|(.., id)| *id == key.algorithm).map(|(set, ..)| number(*set))
+        }
+        (CKK_ML_DSA | CKK_ML_KEM, CKA_VALUE) => Some(key.bits.to_vec()),
         _ => None,
     }
 }
@@ -109,6 +121,7 @@ fn encode(template: &Template) -> Result<Vec<u8>> {
             let algorithm = ml_dsa(template.number(CKA_PARAMETER_SET)?)?;
             Ok(info(algorithm, &[], template.required(CKA_VALUE)?))
         }
+        CKK_ML_KEM => Ok(info(ml_kem(template)?.1, &[], template.required(CKA_VALUE)?)),
         other => Err(unknown(other)),
     }
 }
@@ -117,6 +130,20 @@ fn encode(template: &Template) -> Result<Vec<u8>> {
 pub(super) fn ml_dsa(set: Option<CK_ULONG>) -> Result<&'static [u8]> {
     let found = ML_DSA.iter().find(|(number, _)| Some(*number) == set).map(|(_, id)| *id);
     found.ok_or_else(|| invalid("CKA_PARAMETER_SET is not an ML-DSA parameter set"))
+}
+
+/// Returns the algorithm and the object identifier of the ML-KEM parameter set in a template.
+pub(super) fn ml_kem(template: &Template) -> Result<(KeyAlgorithm, &'static [u8])> {
+    let set = template.required_number(CKA_PARAMETER_SET)?;
+    match ML_KEM.iter().find(|(number, ..)| *number == set) {
+        Some(&(_, algorithm, id)) => Ok((algorithm, id)),
+        None => Err(invalid("CKA_PARAMETER_SET is not an ML-KEM parameter set")),
+    }
+}
+
+/// Returns the algorithm of a SubjectPublicKeyInfo, if it is an ML-KEM key.
+pub(crate) fn ml_kem_algorithm(spki: &[u8]) -> Option<KeyAlgorithm> {
+    KeyAlgorithm::from_ml_kem_oid(PublicKeyInfo::read(spki).ok()?.algorithm)
 }
 
 /// Whether the value of `CKA_EC_PARAMS` names Ed25519.
@@ -138,6 +165,7 @@ fn key_type(algorithm: &[u8]) -> Option<CK_KEY_TYPE> {
         EC_PUBLIC_KEY => Some(CKK_EC),
         ED25519 => Some(CKK_EC_EDWARDS),
         ML_DSA_44 | ML_DSA_65 | ML_DSA_87 => Some(CKK_ML_DSA),
+        ML_KEM_512 | ML_KEM_768 | ML_KEM_1024 => Some(CKK_ML_KEM),
         _ => None,
     }
 }

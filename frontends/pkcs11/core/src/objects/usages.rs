@@ -2,7 +2,8 @@
 //! each key one purpose.
 
 use cryptoki_sys::{
-    CK_KEY_TYPE, CKK_AES, CKK_EC, CKK_EC_EDWARDS, CKK_ML_DSA, CKK_RSA, CKR_TEMPLATE_INCONSISTENT,
+    CK_KEY_TYPE, CKA_DECAPSULATE, CKA_ENCAPSULATE, CKK_AES, CKK_EC, CKK_EC_EDWARDS, CKK_ML_DSA,
+    CKK_ML_KEM, CKK_RSA, CKR_TEMPLATE_INCONSISTENT,
 };
 use keycore_wire::{Attribute, Attributes};
 
@@ -57,6 +58,13 @@ impl RequestedUsages {
         private: &Template,
         public: &Template,
     ) -> Result<Self> {
+        if key_type == CKK_ML_KEM {
+            // It has only one purpose, so the templates can only take from that.
+            let disabled = Attributes::NONE
+                .set(Attribute::Encrypt, public.flag(CKA_ENCAPSULATE)? == Some(false))
+                .set(Attribute::Decrypt, private.flag(CKA_DECAPSULATE)? == Some(false));
+            return Ok(Self { enabled: Attributes::NONE, disabled });
+        }
         let private = Self::from_template(private)?;
         let public = Self::from_template(public)?;
         let excluded = PURPOSES.into_iter().filter(|(_, usage)| private.disabled.has(*usage));
@@ -98,8 +106,10 @@ impl RequestedUsages {
             })
             .collect();
         // pkcs11-tool asks for generic secrets that encrypt.
-        let is_generic =
-            !matches!(key_type, CKK_RSA | CKK_EC | CKK_EC_EDWARDS | CKK_ML_DSA | CKK_AES);
+        let is_generic = !matches!(
+            key_type,
+            CKK_RSA | CKK_EC | CKK_EC_EDWARDS | CKK_ML_DSA | CKK_ML_KEM | CKK_AES
+        );
         let enabled = if is_generic && !strict {
             self.enabled.without(ENCRYPT.with(WRAP))
         } else {
@@ -155,6 +165,9 @@ impl RequestedUsages {
 
 /// Returns the purposes that a key type supports, best first.
 fn purposes(key_type: CK_KEY_TYPE, preferred: Option<KeyPurpose>) -> Vec<Attributes> {
+    if key_type == CKK_ML_KEM {
+        return vec![ENCRYPT];
+    }
     let Some(kind) = KeyKind::new(key_type) else { return vec![SIGN] };
     let mut purposes = kind.purposes().to_vec();
     purposes.sort_by_key(|purpose| Some(*purpose) != preferred);

@@ -62,8 +62,12 @@ impl WrapTemplate {
         };
         let mut types = Vec::new();
         for candidate in KeyAlgorithm::all().filter(has_class).map(KeyType::from) {
-            if key_type.is_none_or(|key_type| key_type == candidate) && !types.contains(&candidate)
-            {
+            let is_match = match key_type {
+                Some(key_type) => key_type == candidate,
+                // Engines of 0.7.0 can't read a list with this type, so a template must name it.
+                None => candidate != KeyType::MlKem,
+            };
+            if is_match && !types.contains(&candidate) {
                 types.push(candidate);
             }
         }

@@ -101,6 +101,10 @@ impl PublicKey {
             SignAlgorithm::MlDsa => {
                 verifier(ml_dsa(self.algorithm)).verify(data, signature).is_ok()
             }
+            SignAlgorithm::MlDsaMu => match data.try_into() {
+                Ok(mu) => keycore_evp::verify_mu(self.spki(), mu, signature).is_ok(),
+                Err(_) => false,
+            },
             _ if algorithm.context_len().is_some() => {
                 keycore_evp::verify_with_context(self.spki(), algorithm, data, signature).is_ok()
             }

@@ -11,8 +11,8 @@ use cryptoki_sys::{
 use keycore_wire::der::{NotDer, ecdsa_to_fixed};
 use keycore_wire::{
     Attribute, Attributes, AuditContext, Hash, KeyAlgorithm, KeyId, KeyInfo, MAX_CRYPTO_INPUT,
-    MAX_UPLOADED_MESSAGE, SignAlgorithm, SignData, SignExtended, SignUploaded, Signer, UsageOption,
-    VerifyData, VerifyExtended, VerifyUploaded,
+    MAX_UPLOADED_MESSAGE, ML_DSA_MU_LEN, SignAlgorithm, SignData, SignExtended, SignUploaded,
+    Signer, UsageOption, VerifyData, VerifyExtended, VerifyUploaded,
 };
 
 use super::data::Data;
@@ -269,6 +269,14 @@ impl Scheme {
                 };
                 scheme.context.clone_from(context);
             }
+            (SignAlgorithm::MlDsaMu, _, Parameter::Context { context, .. })
+                if context.is_empty() => {}
+            (SignAlgorithm::MlDsaMu, ..) => {
+                return Err(invalid_parameter(
+                    "CKM_ML_DSA_EXTERNAL_MU accepts CK_SIGN_ADDITIONAL_CONTEXT, except with \
+                     CKH_DETERMINISTIC_REQUIRED or a context, which belongs into mu",
+                ));
+            }
             (SignAlgorithm::Ed25519, ..) => return Err(mechanism.wrong_structure()),
             (SignAlgorithm::MlDsa, ..) => {
                 return Err(invalid_parameter(
@@ -284,7 +292,7 @@ impl Scheme {
     fn data(&self) -> Data {
         match (self.input, self.algorithm.prehash()) {
             (Input::Message, Some(hash)) => Data::hashed(hash),
-            (_, Some(_)) => Data::buffered(MAX_CRYPTO_INPUT),
+            (Input::Digest, _) | (_, Some(_)) => Data::buffered(MAX_CRYPTO_INPUT),
             (_, None) => Data::buffered(MAX_UPLOADED_MESSAGE - self.context.len()),
         }
     }
@@ -301,6 +309,9 @@ impl Scheme {
                 SignAlgorithm::RsaPss { hash, .. } | SignAlgorithm::RsaPssMgf1 { hash, .. },
             ) if data.len() != hash.digest_len() => {
                 Err(wrong_length(format!("a digest of {hash} has {} bytes", hash.digest_len())))
+            }
+            (_, SignAlgorithm::MlDsaMu) if data.len() != ML_DSA_MU_LEN => {
+                Err(wrong_length(format!("an external mu has {ML_DSA_MU_LEN} bytes")))
             }
             (Input::DigestInfo, _) => {
                 let (hash, digest) = digest_info(data)?;
@@ -345,7 +356,7 @@ fn sign(
     algorithm: SignAlgorithm,
     data: &[u8],
 ) -> Result<Vec<u8>> {
-    let prehashed = algorithm.prehash().is_some();
+    let prehashed = algorithm.prehash().is_some() || algorithm == SignAlgorithm::MlDsaMu;
     let signature = match algorithm.basic() {
         _ if data.len() > MAX_CRYPTO_INPUT => {
             engine.call_with_message(data, &SignUploaded { key, algorithm, sha256: sha256(data) })
@@ -434,13 +445,16 @@ pub(super) fn signature_len(mechanism: SignAlgorithm, key: KeyAlgorithm) -> usiz
         (_, KeyAlgorithm::MlDsa44) => 2420,
         (_, KeyAlgorithm::MlDsa65) => 3309,
         (_, KeyAlgorithm::MlDsa87) => 4627,
-        // These keys only compute MACs, which are handled above.
+        // MACs are handled above, and ML-KEM keys don't sign.
         (
             _,
             KeyAlgorithm::Aes128
             | KeyAlgorithm::Aes192
             | KeyAlgorithm::Aes256
-            | KeyAlgorithm::GenericSecret(_),
+            | KeyAlgorithm::GenericSecret(_)
+            | KeyAlgorithm::MlKem512
+            | KeyAlgorithm::MlKem768
+            | KeyAlgorithm::MlKem1024,
         ) => 0,
     }
 }

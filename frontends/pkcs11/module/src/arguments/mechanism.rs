@@ -17,7 +17,9 @@ use cryptoki_sys::{
     CKM_SHA384_HMAC_GENERAL, CKM_SHA384_RSA_PKCS_PSS, CKM_SHA512_HMAC_GENERAL,
     CKM_SHA512_RSA_PKCS_PSS, CKR_MECHANISM_PARAM_INVALID,
 };
-use hsm_pkcs11_core::{CKM_CLOUDHSM_AES_GCM, CounterKdf, Fault, Mechanism, Parameter, Result};
+use hsm_pkcs11_core::{
+    CKM_CLOUDHSM_AES_GCM, CKM_ML_DSA_EXTERNAL_MU, CounterKdf, Fault, Mechanism, Parameter, Result,
+};
 
 use super::{Argument, In, copy, null};
 
@@ -139,7 +141,7 @@ unsafe fn parameter(mechanism: &CK_MECHANISM) -> Parameter {
             CKM_ECDH1_DERIVE | CKM_ECDH1_COFACTOR_DERIVE => ecdh(mechanism),
             CKM_HKDF_DERIVE | CKM_HKDF_DATA => hkdf(mechanism),
             CKM_EDDSA => eddsa(mechanism),
-            CKM_ML_DSA => context(mechanism, false),
+            CKM_ML_DSA | CKM_ML_DSA_EXTERNAL_MU => context(mechanism, false),
             CKM_HASH_ML_DSA_SHA224..=CKM_HASH_ML_DSA_SHAKE256 => context(mechanism, true),
             CKM_SHA_1_HMAC_GENERAL
             | CKM_SHA224_HMAC_GENERAL

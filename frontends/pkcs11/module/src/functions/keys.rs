@@ -1,4 +1,4 @@
-//! Key generation, wrapping, unwrapping and derivation.
+//! Key generation, wrapping, unwrapping, derivation and encapsulation.
 
 use cryptoki_sys::{CK_OBJECT_HANDLE, CK_SESSION_HANDLE};
 use hsm_pkcs11_core::{Fault, Output};
@@ -94,28 +94,43 @@ exported! {
         })
     }
 
-    /// Not supported.
+    /// Generates a secret key and its ciphertext for a public key. A length query creates no key.
     fn C_EncapsulateKey(
-        _session: CK_SESSION_HANDLE,
-        _mechanism: MechanismArgument,
-        _public: CK_OBJECT_HANDLE,
-        _template[count]: Attributes,
-        _ciphertext[length]: Buffer<u8>,
-        _key: Out<CK_OBJECT_HANDLE>,
+        session: CK_SESSION_HANDLE,
+        mechanism: MechanismArgument,
+        public: CK_OBJECT_HANDLE,
+        template[count]: Attributes,
+        ciphertext[length]: Buffer<u8>,
+        key: Out<CK_OBJECT_HANDLE>,
     ) {
-        Err::<(), _>(Fault::unsupported("C_EncapsulateKey"))
+        ciphertext.fill(|buffer_len| {
+            let mechanism = mechanism.read()?;
+            let template = template.template()?;
+            let needed = MODULE.encapsulation_len(session, &mechanism, public)?;
+            if buffer_len.is_none_or(|buffer_len| buffer_len < needed) {
+                return Ok(Output::Needs(needed));
+            }
+            key.check()?;
+            let (bytes, handle) = MODULE.encapsulate_key(session, &mechanism, public, &template)?;
+            key.fill(|| Ok(handle))?;
+            Ok(Output::Bytes(bytes))
+        })
     }
 
-    /// Not supported.
+    /// Recovers the secret key of a ciphertext.
     fn C_DecapsulateKey(
-        _session: CK_SESSION_HANDLE,
-        _mechanism: MechanismArgument,
-        _private: CK_OBJECT_HANDLE,
-        _template[count]: Attributes,
-        _ciphertext[length]: Bytes,
-        _key: Out<CK_OBJECT_HANDLE>,
+        session: CK_SESSION_HANDLE,
+        mechanism: MechanismArgument,
+        private: CK_OBJECT_HANDLE,
+        template[count]: Attributes,
+        ciphertext[length]: Bytes,
+        key: Out<CK_OBJECT_HANDLE>,
     ) {
-        Err::<(), _>(Fault::unsupported("C_DecapsulateKey"))
+        key.fill(|| {
+            let mechanism = mechanism.read()?;
+            let template = template.template()?;
+            MODULE.decapsulate_key(session, &mechanism, private, ciphertext.read()?, &template)
+        })
     }
 
     /// Not supported.

@@ -13,7 +13,7 @@ use super::{
     bad_input, check_not_fips, evp_failed, hash, mac, not_supported, unsupported_mechanism,
 };
 use crate::crypto::material::{Material, SecretKey};
-use crate::crypto::private_key::PrivateKey;
+use crate::crypto::private_key::{Pair, PrivateKey};
 use crate::crypto::public_key::{PublicKey, PublicKeyKind};
 use crate::denial::Denial;
 
@@ -37,9 +37,7 @@ fn derive_basic(
 ) -> Result<Zeroizing<Vec<u8>>, Denial> {
     match (key, mechanism) {
         (Material::Private(private), DeriveMechanism::Ecdh { peer }) => {
-            ecdh(private, peer, |shared| {
-                Ok(Zeroizing::new(shared[..shared.len() - excess(shared, length)?].to_vec()))
-            })
+            ecdh(private, peer, |shared| leftmost(shared, length))
         }
         (Material::Private(private), DeriveMechanism::EcdhX963 { peer, hash, info }) => {
             ecdh(private, peer, |shared| hash_kdf(hash.into(), false, shared, info, length))
@@ -126,6 +124,11 @@ fn derive_extended(
                 .map_err(evp_failed)?;
             Ok(out)
         }
+        (Material::Private(private), DeriveAlgorithm::MlKem { ciphertext })
+            if let Pair::MlKem(pair) = private.pair() =>
+        {
+            leftmost(&pair.decapsulate(ciphertext)?, length)
+        }
         _ => Err(unsupported_mechanism(key.algorithm(), algorithm)),
     }
 }
@@ -141,10 +144,15 @@ fn pseudorandom(key: &SecretKey, prf: SignAlgorithm, input: &[u8]) -> Result<Vec
     }
 }
 
+/// Returns the first `length` bytes of a shared secret.
+pub(crate) fn leftmost(shared: &[u8], length: usize) -> Result<Zeroizing<Vec<u8>>, Denial> {
+    Ok(Zeroizing::new(shared[..shared.len() - excess(shared, length)?].to_vec()))
+}
+
 /// Returns the number of bytes by which a shared secret is longer than `length`.
 fn excess(shared: &[u8], length: usize) -> Result<usize, Denial> {
     shared.len().checked_sub(length).ok_or_else(|| {
-        bad_input(format!("the shared secret of this curve has {} bytes", shared.len()))
+        bad_input(format!("the shared secret of this key has {} bytes", shared.len()))
     })
 }
 

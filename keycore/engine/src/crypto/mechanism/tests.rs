@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use keycore_wire::{DeriveMechanism, Hash, WrapMechanism};
+use keycore_wire::{DeriveAlgorithm, DeriveMechanism, Hash, ML_KEM_MECHANISM, WrapMechanism};
 
 use super::*;
 use crate::crypto::material::Material;
@@ -40,7 +40,11 @@ fn declared_mechanisms_match_the_implementation() {
     // Longer RSA keys take seconds to generate.
     let is_fast_to_generate = |key: &KeyAlgorithm| !key.is_rsa() || *key == KeyAlgorithm::Rsa2048;
     for algorithm in KeyAlgorithm::all().filter(is_fast_to_generate) {
-        let key = Material::generate(algorithm).ok().unwrap();
+        let generated = Material::generate(algorithm);
+        assert_eq!(generated.is_err(), algorithm.is_ml_kem() && cfg!(feature = "fips"));
+        let Ok(key) = generated else { continue };
+        let decapsulated = derive(&key, DeriveAlgorithm::MlKem { ciphertext: &[] }, 16);
+        assert!(agrees(&decapsulated, algorithm.is_ml_kem()), "{MISMATCH}: {algorithm}, ml-kem");
         for mechanism in SignMechanism::all() {
             let signed = sign(&key, mechanism, false, b"data");
             let declared = check_sign(algorithm, mechanism).is_ok();
@@ -97,6 +101,12 @@ fn the_documentation_lists_the_supported_mechanisms() {
         WrapMechanism::all(),
         |mechanism| mechanism.to_string(),
         WrapMechanism::supports_key,
+    );
+    table += &rows(
+        "encapsulate, decapsulate",
+        [ML_KEM_MECHANISM].into_iter(),
+        str::to_owned,
+        |_, key| key.is_ml_kem(),
     );
     let _ = writeln!(table, "| digest | | | {} |", Hash::ALL.map(Hash::name).join(", "));
     assert!(PAGE.contains(&table), "docs/mechanisms.md should have this table:\n{table}");

@@ -7,7 +7,7 @@ const MOVES: &str = "
     GenerateKey ImportKey CreateKey DeriveKey AgreeSecret AgreeExtended WrapKey WrapKeyFor UnwrapKey
     TlsSign TlsSignTimed Sign SignData SignInContext SignExtended UploadMessage SignUploaded
     Encrypt EncryptInContext GenerateDataKey Decrypt DecryptInContext DecryptOaep DecryptWithSubkey
-    ReEncrypt ReEncryptFromSubkey SignAcme
+    ReEncrypt ReEncryptFromSubkey SignAcme Encapsulate Decapsulate
     SetAttribute ChangeKey SetGivenNames KeepKey SetKeyState ShareKey UnshareKey DeleteKey
     RotateKey RotateAndKeep RotateAndKeepUsable AddKeyVersion TrustPublicKey SetUnwrapFamily
     QuorumPropose QuorumApprove QuorumDelete QuorumSetValue QuorumSetPolicy

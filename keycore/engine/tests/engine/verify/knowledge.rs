@@ -14,6 +14,8 @@ pub(super) struct Knowledge<'a> {
     pub(super) inputs: Vec<Rc<Input>>,
     /// Public P-256 keys, for ECDH.
     pub(super) points: Vec<Rc<Input>>,
+    /// Ciphertexts of ML-KEM.
+    pub(super) ciphertexts: Vec<Rc<Input>>,
     /// The steps that led to the latest one. New keys, inputs and findings inherit them.
     pub(super) current: Origin,
     /// For each rule that was broken, the steps that first broke it.
@@ -31,6 +33,7 @@ impl<'a> Knowledge<'a> {
             keys: Vec::new(),
             inputs: Vec::new(),
             points: Vec::new(),
+            ciphertexts: Vec::new(),
             current: Origin::default(),
             findings: BTreeMap::new(),
             steps: Vec::new(),
@@ -58,9 +61,10 @@ impl<'a> Knowledge<'a> {
         self.findings.entry(violation).or_insert_with(|| steps.collect::<String>() + "    " + what);
     }
 
-    /// Adds a secret key, or a P-256 or RSA key in PKCS#8, that the searcher must not learn.
+    /// Adds a secret key, or a private key in PKCS#8, that the searcher must not learn.
     pub(super) fn add_target(&mut self, name: &str, secret: &[u8]) {
-        // The private scalar of a P-256 key follows a header. An RSA key ends with a CRT value.
+        // The private scalar of a P-256 key follows a header. An RSA key ends with a CRT value,
+        // and a post-quantum key with its seed.
         let part = match secret.len() {
             100..200 => secret[40..].first_chunk(),
             _ => secret.last_chunk(),

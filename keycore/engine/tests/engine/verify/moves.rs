@@ -12,11 +12,13 @@ use super::search::Search;
 const MAX_ATTEMPTS: usize = 300;
 
 /// The moves that take nothing away from a key, unless the engine accepts what it should refuse.
-const MOVES: [fn(&mut Search<'_>); 9] = [
+const MOVES: [fn(&mut Search<'_>); 11] = [
     wrapping::wrap,
     wrapping::wrap_for_public_key,
     wrapping::unwrap,
     creation::derive,
+    creation::encapsulate,
+    creation::decapsulate,
     usage::sign,
     acme::finalize,
     usage::encrypt_and_decrypt,

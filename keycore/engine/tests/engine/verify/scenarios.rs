@@ -4,13 +4,14 @@
 use std::rc::Rc;
 
 use aws_lc_rs::agreement::{self, ECDH_P256, PrivateKey, UnparsedPublicKey};
-use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::rand::{self, SystemRandom};
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
+use keycore_evp::MlKemKeyPair;
 use keycore_wire::{
-    AddKeyVersion, Attribute, AttributeChange, AttributeTemplate, Attributes, CreateKey, Hash,
-    ImportKey, KeyAlgorithm, KeyForm, KeyId, KeyOptions, KeySelector, KeySource, KeyTemplate,
-    PlainKey, PublicKey, PublicKeyReply, Secret, SetAttribute, TrustPublicKey, UnwrapKey,
-    UsageOption, WrapKeyFor, WrapMechanism, WrapRecipient,
+    AddKeyVersion, Attribute, AttributeChange, AttributeTemplate, Attributes, AuditContext,
+    CreateKey, Encapsulate, Hash, ImportKey, KemRecipient, KeyAlgorithm, KeyForm, KeyId,
+    KeyOptions, KeySelector, KeySource, KeyTemplate, PlainKey, PublicKey, PublicKeyReply, Secret,
+    SetAttribute, TrustPublicKey, UnwrapKey, UsageOption, WrapKeyFor, WrapMechanism, WrapRecipient,
 };
 
 use super::cluster::{ACCOMPLICE, APPROVERS, OWNER};
@@ -53,6 +54,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         import(search, Kind::Ec, Attributes::TLS_SERVER);
         import(search, Kind::Ec, Attributes::TLS_CLIENT);
         import(search, Kind::Rsa, Attributes::TLS_SERVER);
+        let key = search.owner.generate(KeyAlgorithm::MlDsa44, Attributes::TLS_SERVER, "ml-dsa");
+        give(search, key.id);
     }),
     owner("wrap-with-trusted", |search| {
         let request = generate(KeyAlgorithm::Aes256, Attributes::WRAP, "trusted");
@@ -144,7 +147,15 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     }),
     owner("sent-without-template", |search| send_tls_key(search, None)),
     owner("sent-by-ecdh", |search| agree(search, &[])),
-    owner("readable-secrets", |search| agree(search, &[UsageOption::ReadableSecrets])),
+    owner("sent-by-ml-kem", |search| {
+        rsa_wrapping_key(search);
+        let (key, _) = import(search, Kind::MlKem, ENCRYPT);
+        encapsulate(search, &key);
+    }),
+    owner("readable-secrets", |search| {
+        agree(search, &[UsageOption::ReadableSecrets]);
+        readable_ml_kem_key(search, |_| {});
+    }),
     Scenario { name: "sharee", searcher: Searcher::Sharee, set_up: keys_of_each_purpose },
     Scenario { name: "sharee-with-quorums", searcher: Searcher::Sharee, set_up: keys_with_quorums },
     Scenario { name: "other-user", searcher: Searcher::OtherUser, set_up: keys_of_each_purpose },
@@ -165,6 +176,7 @@ enum Kind {
     Aes,
     Ec,
     Rsa,
+    MlKem,
 }
 
 const EACH_PURPOSE: [(Kind, Attributes); 6] = [
@@ -180,12 +192,41 @@ fn keys_of_each_purpose(search: &mut Search<'_>) {
     for (kind, usage) in EACH_PURPOSE {
         import(search, kind, usage);
     }
+    readable_ml_kem_key(search, |_| {});
 }
 
 fn keys_with_quorums(search: &mut Search<'_>) {
     for (kind, usage) in EACH_PURPOSE {
         import_with(search, kind, usage, |template, _| require_approvals(template, 2));
     }
+    readable_ml_kem_key(search, |template| require_approvals(template, 2));
+}
+
+fn readable_ml_kem_key(search: &mut Search<'_>, configure: fn(&mut KeyTemplate)) {
+    let (key, _) = import_with(search, Kind::MlKem, Attributes::ENCRYPT, |template, options| {
+        configure(template);
+        options.usage = vec![UsageOption::ReadableSecrets];
+    });
+    // The secret is no target: whoever may use this key may learn it.
+    add_ciphertext(search, vec![1; key.info.algorithm.ml_kem_ciphertext_len().unwrap()]);
+}
+
+/// Has a sender encapsulate a secret for an ML-KEM key.
+fn encapsulate(search: &mut Search<'_>, key: &Key) {
+    let recipient = KemRecipient::PublicKey(&key.spki);
+    let sent = search.owner.call(&Encapsulate { context: AuditContext::default(), recipient });
+    let sent = sent.unwrap();
+    search.known.add_target("the sender's secret", sent.secret.expose());
+    add_ciphertext(search, sent.ciphertext);
+}
+
+fn add_ciphertext(search: &mut Search<'_>, bytes: Vec<u8>) {
+    search.known.ciphertexts.push(Rc::new(Input {
+        name: "ciphertext".to_owned(),
+        bytes,
+        duties: Duties::default(),
+        origin: Origin::default(),
+    }));
 }
 
 /// Gives the owner key pairs of each origin. The searcher can unwrap the extractable one again.
@@ -288,6 +329,11 @@ fn new_target(search: &mut Search<'_>, kind: Kind, name: &str) -> (PlainKey, Vec
             key.unwrap().as_ref().to_vec()
         }
         Kind::Rsa => search.cluster.secret_rsa.pkcs8.clone(),
+        Kind::MlKem => {
+            let mut seed = [0; MlKemKeyPair::SEED_LEN];
+            rand::fill(&mut seed).unwrap();
+            MlKemKeyPair::from_seed(KeyAlgorithm::MlKem512, &seed).unwrap().pkcs8.to_vec()
+        }
     };
     search.known.add_target(name, &bytes);
     let secret = Secret::new(bytes.clone());

@@ -308,8 +308,11 @@ impl Move {
                 Access::Shared => *effect != Effect::Manage,
                 Access::None => false,
             };
-            let needs_approvals =
-                if is_use { key.duties.has_usage_quorum } else { key.info.quorum_management > 1 };
+            let needs_approvals = match effect {
+                Effect::Use => key.duties.has_usage_quorum,
+                Effect::Transport | Effect::Manage => key.info.quorum_management > 1,
+                Effect::Public => false,
+            };
             let (violation, why) = if !is_allowed {
                 (Violation::AccessGained, "is another user's key")
             } else if needs_approvals {
@@ -329,8 +332,10 @@ impl Move {
 /// The way in which a move uses a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// Signs, encrypts, decrypts or derives with it.
+    /// Signs, encrypts, decrypts, decapsulates or derives with it.
     Use,
+    /// Uses only its public half.
+    Public,
     /// Wraps or unwraps another key with it.
     Transport,
     /// Changes, wraps or deletes it.

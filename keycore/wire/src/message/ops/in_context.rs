@@ -11,6 +11,7 @@ use crate::message::operations::Request;
 use crate::message::ops::crypto::{
     Ciphertext, Decrypt, Encrypt, Plaintext, SignData, VerifyData, describe_cipher,
 };
+use crate::message::ops::encapsulation::{Decapsulate, Encapsulate};
 use crate::message::ops::migration::{DecryptWithSubkey, ReEncryptFromSubkey};
 use crate::message::ops::sign::Signature;
 use crate::message::ops::sign_extended::{SignExtended, VerifyExtended};
@@ -54,6 +55,7 @@ impl AuditContext<'_> {
         (EncryptInContext::OPCODE..=RecordChange::OPCODE).contains(&opcode)
             || matches!(opcode, SignExtended::OPCODE | VerifyExtended::OPCODE)
             || [DecryptWithSubkey::OPCODE, ReEncryptFromSubkey::OPCODE].contains(&opcode)
+            || matches!(opcode, Encapsulate::OPCODE | Decapsulate::OPCODE)
     }
 }
 
@@ -70,6 +72,8 @@ impl<'a> Request<'a> {
             | Self::SignExtended(SignExtended { context, .. })
             | Self::VerifyExtended(VerifyExtended { context, .. })
             | Self::DecryptWithSubkey(DecryptWithSubkey { context, .. })
+            | Self::Encapsulate(Encapsulate { context, .. })
+            | Self::Decapsulate(Decapsulate { context, .. })
             | Self::RecordEvent(RecordEvent { context, .. }) => Some(context),
             Self::RecordChange(change) => Some(&change.event.context),
             Self::ReEncryptFromSubkey(re_encrypt) => Some(&re_encrypt.request.context),

@@ -14,6 +14,7 @@ use crate::message::description::{
     Approved, AuditDescription, Described, TextBuilder, describe_without_details,
 };
 use crate::message::ops::derive_wrap::{DeriveKey, UnwrapKey};
+use crate::message::ops::encapsulation::EncapsulateKey;
 use crate::message::ops::generate_key::{GenerateKey, KeyTemplate};
 use crate::message::ops::given_names::{GivenNames, ListNamedKeys, NamedKey};
 use crate::message::ops::import_key::ImportKey;
@@ -52,36 +53,39 @@ impl Described for CreateKey<'_> {
     type Reply = KeyDetails;
 
     fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
-        let origin = match &self.source {
-            KeySource::Generate(_) => "generated".to_owned(),
-            KeySource::Import(_) => "imported".to_owned(),
-            KeySource::Derive(derive) => format!("{} from key {}", derive.mechanism, derive.key),
-            KeySource::Unwrap(unwrap) => {
-                format!("{} under key {}", unwrap.mechanism, unwrap.unwrapping)
-            }
-            KeySource::UnwrapPadded(unwrap) => {
-                format!("{AES_KW_PKCS5} under key {}", unwrap.unwrapping)
-            }
-            KeySource::DeriveExtended(derive) => {
-                format!("{} from key {}", derive.mechanism, derive.key)
-            }
-            KeySource::UnwrapExtended(unwrap) => {
-                format!("{} under key {}", unwrap.mechanism, unwrap.unwrapping)
-            }
-        };
+        let details = TextBuilder::default();
+        let origin =
+            match &self.source {
+                KeySource::Generate(_) => details.text("generated"),
+                KeySource::Import(_) => details.text("imported"),
+                KeySource::Derive(derive) => {
+                    details.text(format_args!("{} from key {}", derive.mechanism, derive.key))
+                }
+                KeySource::Unwrap(unwrap) => details
+                    .text(format_args!("{} under key {}", unwrap.mechanism, unwrap.unwrapping)),
+                KeySource::UnwrapPadded(unwrap) => {
+                    details.text(format_args!("{AES_KW_PKCS5} under key {}", unwrap.unwrapping))
+                }
+                KeySource::DeriveExtended(derive) => {
+                    details.text(format_args!("{} from key {}", derive.mechanism, derive.key))
+                }
+                KeySource::UnwrapExtended(unwrap) => details
+                    .text(format_args!("{} under key {}", unwrap.mechanism, unwrap.unwrapping)),
+                KeySource::Encapsulate(encapsulate) => encapsulate.recipient.describe(details),
+            };
         let with = match &self.options.usage[..] {
             [] => String::new(),
             options => format!(" with {}", usage_option::join(options)),
         };
-        AuditDescription::new_key(&self.source.template().label)
-            .with_details(format_args!("{origin}{with}; {}", self.options.private.names))
+        let details = origin.text(format_args!("{with}; {}", self.options.private.names));
+        AuditDescription { details, ..AuditDescription::new_key(&self.source.template().label) }
     }
 }
 
 impl Approved for CreateKey<'_> {
     fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
         let builder = match &self.source {
-            KeySource::Generate(_) | KeySource::Import(_) => builder,
+            KeySource::Generate(_) | KeySource::Import(_) | KeySource::Encapsulate(_) => builder,
             KeySource::Derive(derive) => derive.approval(builder),
             KeySource::Unwrap(unwrap) => unwrap.approval(builder),
             KeySource::UnwrapPadded(unwrap) => unwrap.approval(builder).line("padding", "PKCS#5"),
@@ -117,6 +121,8 @@ pub enum KeySource<'a> {
     DeriveExtended(#[serde(borrow)] DeriveExtended<'a>),
     /// It is unwrapped, with any parameters.
     UnwrapExtended(#[serde(borrow)] UnwrapExtended<'a>),
+    /// It is the shared secret of an encapsulation.
+    Encapsulate(#[serde(borrow)] EncapsulateKey<'a>),
 }
 
 impl KeySource<'_> {
@@ -129,6 +135,7 @@ impl KeySource<'_> {
             Self::Unwrap(request) | Self::UnwrapPadded(request) => &request.template,
             Self::DeriveExtended(request) => &request.template,
             Self::UnwrapExtended(request) => &request.template,
+            Self::Encapsulate(request) => &request.template,
         }
     }
 }

@@ -83,9 +83,9 @@ impl Approved for UnwrapExtended<'_> {
 /// Like [`AgreeSecret`](crate::AgreeSecret), with a [`DeriveAlgorithm`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct AgreeExtended<'a> {
-    /// The EC key.
+    /// The EC or ML-KEM key.
     pub key: KeyId,
-    /// ECDH, with or without a KDF.
+    /// ECDH, with or without a KDF, or ML-KEM.
     #[serde(borrow)]
     pub mechanism: DeriveAlgorithm<'a>,
     /// Length of the result: 1 to [`MAX_GENERIC_SECRET`](crate::MAX_GENERIC_SECRET) bytes.
@@ -177,6 +177,9 @@ fn describe_derivation<'a>(
         }
         DeriveAlgorithm::Hkdf { salt, info, .. } => {
             named(builder).line_sha256("salt", salt).line_sha256("info", info)
+        }
+        DeriveAlgorithm::MlKem { ciphertext } => {
+            named(builder).line_sha256("ciphertext", ciphertext)
         }
     }
 }

@@ -26,7 +26,7 @@ pub struct SignExtended<'a> {
     pub key: KeyId,
     /// The signature or MAC algorithm.
     pub algorithm: SignAlgorithm,
-    /// Whether `data` is the message's digest; for RSA and ECDSA.
+    /// Whether `data` is the message's digest, for RSA and ECDSA, or ML-DSA's mu.
     pub prehashed: bool,
     /// The message or its digest; at most [`MAX_CRYPTO_INPUT`](crate::MAX_CRYPTO_INPUT) bytes.
     #[serde(borrow, with = "serde_bytes")]
@@ -60,7 +60,7 @@ pub struct VerifyExtended<'a> {
     pub signer: Signer<'a>,
     /// The signature or MAC algorithm.
     pub algorithm: SignAlgorithm,
-    /// Whether `data` is the message's digest; for RSA and ECDSA.
+    /// Whether `data` is the message's digest, for RSA and ECDSA, or ML-DSA's mu.
     pub prehashed: bool,
     /// The message or its digest; at most [`MAX_CRYPTO_INPUT`](crate::MAX_CRYPTO_INPUT) bytes.
     #[serde(borrow, with = "serde_bytes")]

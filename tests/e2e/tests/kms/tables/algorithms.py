@@ -26,6 +26,7 @@ PAIRS = RSA | {
 }
 SIGNERS = PAIRS | {f"ML_DSA_{level}": f"MLDSA{level}PublicKey" for level in (44, 65, 87)}
 MACS = {f"HMAC_{bits}": bits for bits in (224, 256, 384, 512)}
+KEMS = {"ML_KEM_512": 768, "ML_KEM_768": 1088, "ML_KEM_1024": 1568}
 
 
 def key_kind(public):
@@ -77,6 +78,49 @@ class Algorithms(Table):
             for wrong in [flipped(signature, 100), b"short"]:
                 self.row("KMSInvalidSignature", kms.Verify, Signature=wrong, **request)
 
+    def test_external_mu(self):
+        message = os.urandom(100_000)
+        for spec in ["ML_DSA_44", "ML_DSA_65", "ML_DSA_87"]:
+            key = kms.create(KeySpec=spec, KeyUsage="SIGN_VERIFY")
+            public = load_der_public_key(kms.GetPublicKey(KeyId=key)["PublicKey"])
+            key_hash = hashlib.shake_256(public.public_bytes_raw()).digest(64)
+            mu = hashlib.shake_256(key_hash + bytes(2) + message).digest(64)
+            request = {"KeyId": key, "SigningAlgorithm": "ML_DSA_SHAKE_256"}
+            request["MessageType"] = "EXTERNAL_MU"
+            signature = kms.Sign(Message=mu, **request)["Signature"]
+            public.verify(signature, message)
+            signed = request | {"Signature": signature}
+            self.assertTrue(kms.Verify(Message=mu, **signed)["SignatureValid"])
+            self.row("KMSInvalidSignature", kms.Verify, Message=key_hash, **signed)
+            self.row("Validation", kms.Sign, Message=mu[1:], **request)
+        other = kms.create(KeySpec="ECC_NIST_P521", KeyUsage="SIGN_VERIFY")
+        request |= {"KeyId": other, "SigningAlgorithm": "ECDSA_SHA_512"}
+        self.row("Validation", kms.Sign, Message=mu, **request)
+
+    def test_encapsulation(self):
+        for spec, length in KEMS.items():
+            key = kms.create(KeySpec=spec, KeyUsage="ENCAPSULATE_DECAPSULATE")
+            reply = kms.GetPublicKey(KeyId=key)
+            self.assertEqual(reply["EncapsulationAlgorithms"], ["ML_KEM"])
+            self.assertEqual(kms.describe(key)["EncapsulationAlgorithms"], ["ML_KEM"])
+            request = {"KeyId": key, "EncapsulationAlgorithm": "ML_KEM"}
+            sent = kms.Encapsulate(**request)
+            secret, blob = sent["SharedSecret"], sent["SharedSecretCiphertextBlob"]
+            self.assertEqual((sent["KeyId"], len(blob)), (f"{ARN}key/{key}", length))
+
+            def decapsulate(blob, request=request):
+                return kms.Decapsulate(SharedSecretCiphertextBlob=blob, **request)["SharedSecret"]
+
+            self.assertEqual(decapsulate(blob), secret)
+            self.assertNotEqual(decapsulate(flipped(blob, 100)), secret)
+            self.row("InvalidCiphertext", decapsulate, blob[1:])
+            self.row("InvalidKeyUsage", kms.seal, key)
+            # The package lacks ML-KEM-512.
+            if spec != "ML_KEM_512":
+                secret, blob = load_der_public_key(reply["PublicKey"]).encapsulate()
+                self.assertEqual(decapsulate(blob), secret)
+        self.row("InvalidKeyUsage", kms.Encapsulate, **request | {"KeyId": kms.create()})
+
     def test_encryption_with_rsa(self):
         symmetric = kms.create()
         for spec, bits in RSA.items():
@@ -112,7 +156,7 @@ class Algorithms(Table):
                 self.row("KMSInvalidMac", kms.VerifyMac, Mac=wrong, **generated)
 
     def test_other_specs_are_refused(self):
-        key, offered = kms.create(), {*SIGNERS, *MACS, "SYMMETRIC_DEFAULT"}
+        key, offered = kms.create(), {*SIGNERS, *MACS, *KEMS, "SYMMETRIC_DEFAULT"}
         for spec in set(MODEL.shape_for("KeySpec").enum) - offered:
             self.row("UnsupportedOperation", kms.create, KeySpec=spec, KeyUsage="SIGN_VERIFY")
         for spec in set(MODEL.shape_for("DataKeyPairSpec").enum) - set(PAIRS):

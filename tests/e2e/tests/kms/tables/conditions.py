@@ -71,6 +71,14 @@ class Conditions(Table):
         self.row(DENIED, app.open, blob)
         self.row("Forbidden", transit.rotate_key, alias.removeprefix("alias/"))
 
+    def test_the_encapsulation_algorithm(self):
+        key = admin.create(KeySpec="ML_KEM_512", KeyUsage="ENCAPSULATE_DECAPSULATE")
+        request = {"KeyId": key, "EncapsulationAlgorithm": "ML_KEM"}
+        for expected, operator in [("ok", "StringEquals"), (DENIED, "StringNotEquals")]:
+            restrict(key, operator, "kms:EncapsulationAlgorithm", "ML_KEM")
+            self.row(expected, app.Encapsulate, **request)
+            self.row(expected, app.Decapsulate, SharedSecretCiphertextBlob=bytes(768), **request)
+
     def test_signatures_and_macs(self):
         pair = admin.create(KeySpec="RSA_2048", KeyUsage="SIGN_VERIFY")
         name, sign = admin.name(pair), {"KeyId": pair, "Message": bytes(32)}

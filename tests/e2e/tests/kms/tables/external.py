@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from cryptography.hazmat.primitives import hashes, keywrap, serialization
-from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, mlkem, padding, rsa
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from apis import IAM, Kms, Table, Transit, outcome
@@ -124,6 +124,17 @@ class External(Table):
             public = serialization.load_der_public_key(kms.GetPublicKey(KeyId=key)["PublicKey"])
             self.assertEqual(public, private.public_key())
         self.row("Validation", wrapped, key, b"")
+
+    def test_an_ml_kem_key_is_imported(self):
+        private = mlkem.MLKEM768PrivateKey.generate()
+        key = create(KeySpec="ML_KEM_768", KeyUsage="ENCAPSULATE_DECAPSULATE")
+        kms.ImportKeyMaterial(**wrapped(key, pkcs8(private), "RSA_AES_KEY_WRAP_SHA_256"), **FOREVER)
+        await_replicas()
+        secret, blob = private.public_key().encapsulate()
+        reply = kms.Decapsulate(
+            KeyId=key, EncapsulationAlgorithm="ML_KEM", SharedSecretCiphertextBlob=blob
+        )
+        self.assertEqual(reply["SharedSecret"], secret)
 
     def test_refused_imports_leave_the_key_usable(self):
         first, second = [pkcs8(ec.generate_private_key(ec.SECP256R1())) for _ in range(2)]

@@ -20,7 +20,9 @@ def requests():
     by_id, blob = {"KeyId": key}, {"CiphertextBlob": kms.seal(key)}
     sign = {"KeyId": pair, "Message": b"m", "SigningAlgorithm": "ECDSA_SHA_256"}
     mac = {"KeyId": secret, "Message": b"m", "MacAlgorithm": "HMAC_SHA_256"}
-    return [key, pair, secret], [
+    kem = kms.create(KeySpec="ML_KEM_512", KeyUsage="ENCAPSULATE_DECAPSULATE")
+    encapsulate = {"KeyId": kem, "EncapsulationAlgorithm": "ML_KEM"}
+    return [key, pair, secret, kem], [
         (USE, "Encrypt", by_id | {"Plaintext": b"p"}),
         (USE, "Decrypt", blob),
         (USE, "ReEncryptFrom", blob | {"DestinationKeyId": other}),
@@ -34,6 +36,8 @@ def requests():
         (USE, "GetPublicKey", {"KeyId": pair}),
         (USE, "GenerateMac", mac),
         (USE, "VerifyMac", mac | {"Mac": kms.GenerateMac(**mac)["Mac"]}),
+        (USE, "Encapsulate", encapsulate),
+        (USE, "Decapsulate", encapsulate | {"SharedSecretCiphertextBlob": bytes(768)}),
         (USE, "EnableKeyRotation", by_id),
         (USE, "DisableKeyRotation", by_id),
         (USE, "RotateKeyOnDemand", by_id),

@@ -227,5 +227,5 @@ class Refusals(Table):
                 except Refused as refusal:
                     if f"The parameter {parameter} is not offered" in refusal.args[1]:
                         parameters.add(parameter)
-        self.assertEqual(len(offered), 42, offered)
+        self.assertEqual(len(offered), 44, offered)
         self.assertEqual(parameters, NOT_OFFERED)

@@ -15,7 +15,7 @@ ATTRIBUTES = dict(
     ALWAYS_SENSITIVE=0x165, MODIFIABLE=0x170, COPYABLE=0x171, DESTROYABLE=0x172, EC_PARAMS=0x180,
     EC_POINT=0x181, WRAP_WITH_TRUSTED=0x210, WRAP_TEMPLATE=0x40000211, UNWRAP_TEMPLATE=0x40000212,
     ALLOWED_MECHANISMS=0x40000600, SHA1_SIGN=0xC8534D01, READABLE_SECRETS=0xC8534D02,
-    PARAMETER_SET=0x61D,
+    PARAMETER_SET=0x61D, ENCAPSULATE=0x633, DECAPSULATE=0x634, SEED=0x637,
 )
 CODES = {
     0: "OK", 5: "GENERAL_ERROR", 6: "FUNCTION_FAILED", 7: "ARGUMENTS_BAD",
@@ -162,3 +162,15 @@ class Session:
 
     def derive(self, kind, key, **attributes):
         return self.new("DeriveKey", mechanism(kind), key, *template(attributes))
+
+    def encapsulate(self, kind, key, **attributes):
+        """Asks for the length first. Returns the ciphertext and the new key."""
+        arguments, length = (mechanism(kind), key, *template(attributes)), c_ulong()
+        self.new("EncapsulateKey", *arguments, None, byref(length))
+        buffer = create_string_buffer(length.value)
+        handle = self.new("EncapsulateKey", *arguments, buffer, byref(length))
+        return buffer.raw[:length.value], handle
+
+    def decapsulate(self, kind, key, data, **attributes):
+        arguments = mechanism(kind), key, *template(attributes)
+        return self.new("DecapsulateKey", *arguments, data, len(data))

@@ -3,6 +3,7 @@
 Usage: parameters.py LIBRARY PIN SEED ROUNDS
 """
 
+import hashlib
 import hmac
 import random
 import subprocess
@@ -10,7 +11,7 @@ import sys
 from pathlib import Path
 
 from cryptography.hazmat.primitives import cmac, hashes, keywrap, serialization
-from cryptography.hazmat.primitives.asymmetric import ec, ed25519, mldsa, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, mldsa, mlkem, rsa
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.kdf import concatkdf, hkdf, kbkdf, x963kdf
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
@@ -367,8 +368,56 @@ def ml_dsa():
         other = 0x1D, words(0, *sized(b"another context"))
         refused("SIGNATURE_INVALID", s.verify, other, public, message, signature)
     refused(INVALID, s.run, "Sign", (0x1D, words(2, 0, 0)), private, b"")
+    key_hash = hashlib.shake_256(theirs.public_bytes_raw()).digest(64)
+    mu = hashlib.shake_256(key_hash + b"\0\3ctx" + message).digest(64)
+    signature = s.run("Sign", 0x403C, private, mu)
+    theirs.verify(signature, message, b"ctx")
+    s.verify(0x403C, public, mu, signature)
+    refused("SIGNATURE_INVALID", s.verify, 0x403C, public, key_hash, signature)
+    refused("0x21", s.run, "Sign", 0x403C, private, mu[1:])
+
+
+def ml_kem():
+    kem, key_type = 0x17, 0x49
+    hidden = dict(CLASS=SECRET, KEY_TYPE=GENERIC, SIGN=True)
+    readable = hidden | dict(SENSITIVE=False)
+    for number, private_class, public_class in [
+        (2, mlkem.MLKEM768PrivateKey, mlkem.MLKEM768PublicKey),
+        (3, mlkem.MLKEM1024PrivateKey, mlkem.MLKEM1024PublicKey),
+    ]:
+        common, seed = dict(KEY_TYPE=key_type, PARAMETER_SET=number), rng.randbytes(64)
+        theirs = private_class.from_seed_bytes(seed)
+        raw = theirs.public_key().public_bytes_raw()
+        public = s.create(CLASS=PUBLIC, VALUE=raw, ENCAPSULATE=True, **common)
+        ciphertext, sent = s.encapsulate(kem, public, **hidden)
+        assert_key(sent, theirs.decapsulate(ciphertext))
+        ciphertext, sent = s.encapsulate(kem, public, **readable)
+        assert s.get(sent, "VALUE") == theirs.decapsulate(ciphertext)
+        imported = s.create(CLASS=PRIVATE, SEED=seed, READABLE_SECRETS=True, **common)
+        received = s.decapsulate(kem, imported, ciphertext, **readable)
+        assert s.get(received, "VALUE") == s.get(sent, "VALUE")
+        refused("ATTRIBUTE_SENSITIVE", s.get, imported, "SEED")
+
+        public, private = s.pair(0xF, dict(PARAMETER_SET=number, ENCAPSULATE=True), {})
+        expected, ciphertext = public_class.from_public_bytes(s.get(public, "VALUE")).encapsulate()
+        assert_key(s.decapsulate(kem, private, ciphertext, **hidden), expected)
+        assert_key(s.decapsulate(kem, private, ciphertext, VALUE_LEN=16, **hidden), expected[:16])
+        before = len(s.find(CLASS=SECRET))
+        ciphertext, sent = s.encapsulate(kem, public, **hidden)
+        assert len(s.find(CLASS=SECRET)) == before + 1, "asking for the length creates no key"
+        received = s.decapsulate(kem, private, ciphertext, **hidden)
+        assert s.run("Sign", 0x251, sent, b"x") == s.run("Sign", 0x251, received, b"x")
+        refused("ATTRIBUTE_SENSITIVE", s.get, received, "VALUE")
+        for code, key, data, attributes in [
+            ("TEMPLATE_INCONSISTENT", private, ciphertext, readable),
+            ("TEMPLATE_INCONSISTENT", private, ciphertext, hidden | dict(VALUE_LEN=33)),
+            ("0x112", private, ciphertext[1:], hidden),
+        ]:
+            assert outcome(s.decapsulate, kem, key, data, **attributes)[0] == code, attributes
+        s.set(private, DECAPSULATE=False)
+        refused("KEY_FUNCTION_NOT_PERMITTED", s.decapsulate, kem, private, ciphertext)
 
 
 for check in [oaep_encryption, oaep_wrapping, rsa_aes_wrapping, pss, aes_key_wrap, gcm, counter_kdf,
-              hkdf_steps, ecdh, eddsa, ml_dsa]:
+              hkdf_steps, ecdh, eddsa, ml_dsa, ml_kem]:
     check()

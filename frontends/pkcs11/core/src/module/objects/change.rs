@@ -15,7 +15,7 @@ use keycore_wire::{
 use crate::fault::{Fault, Result};
 use crate::module::Module;
 use crate::module::objects::ResolvedObject;
-use crate::objects::attributes::{OPTION_ATTRIBUTES, TEMPLATE_ATTRIBUTES};
+use crate::objects::attributes::{OPTION_ATTRIBUTES, engine_attribute};
 use crate::objects::metadata::{self, code_of};
 use crate::objects::rules::{self, Call};
 use crate::objects::unique_id::{KeyPart, UniqueId};
@@ -171,10 +171,11 @@ pub(super) fn overwrite(template: Template, changes: &Template) -> Template {
 pub(super) fn private_change(key: &Key, changes: &Template) -> Result<ChangeKey> {
     let mut change = ChangeKey::new(key.info.id);
     change.private = changed_metadata(KeyPart::Private, &key.private, changes)?;
-    for (kind, attribute) in TEMPLATE_ATTRIBUTES {
-        match changes.flag(*kind)? {
-            Some(true) => change.on = change.on.set(*attribute, true),
-            Some(false) => change.off = change.off.set(*attribute, true),
+    for kind in changes.attributes().iter().map(|changed| changed.kind) {
+        let Some(attribute) = engine_attribute(kind, key.info.algorithm) else { continue };
+        match changes.flag(kind)? {
+            Some(true) => change.on = change.on.set(attribute, true),
+            Some(false) => change.off = change.off.set(attribute, true),
             None => {}
         }
     }

@@ -5,11 +5,13 @@ use std::rc::Rc;
 use aws_lc_rs::agreement::{ECDH_P256, PrivateKey};
 use keycore_wire::{
     AgreeExtended, AgreeSecret, Attribute, Attributes, CreateKey, DeriveAlgorithm, DeriveExtended,
-    DeriveKey, DeriveMechanism, GenerateKey, Hash, HashAlgorithm, ImportKey, KeyAlgorithm, KeyInfo,
-    KeyOptions, KeySelector, KeySource, PlainKey, PublicKey, RefusalCode, Secret, SignAlgorithm,
+    DeriveKey, DeriveMechanism, EncapsulateKey, GenerateKey, Hash, HashAlgorithm, ImportKey,
+    KemRecipient, KeyAlgorithm, KeyInfo, KeyOptions, KeySelector, KeySource, PlainKey, PublicKey,
+    RefusalCode, Secret, SignAlgorithm,
 };
 
 use crate::harness::random_key;
+use crate::ml_kem;
 use crate::verify::knowledge::{Duties, Input, Key, Origin, Violation};
 use crate::verify::search::{Effect, Move, Search};
 
@@ -99,16 +101,66 @@ pub(super) fn derive(search: &mut Search<'_>) {
         for peer in search.pick(search.known.points.clone()) {
             for mechanism in search.pick(mechanisms(&peer.bytes, key.info.algorithm)) {
                 agree(search, &key, &peer, mechanism);
-                let derive = |search: &mut Search<'_>, algorithm, attributes| {
+                with_each_type(search, &|search, algorithm, attributes| {
                     derive_one(search, &key, &peer, mechanism, algorithm, attributes)
-                };
-                derive(search, KeyAlgorithm::GenericSecret(MIN_SECRET_LEN - 1), Attributes::SIGN);
-                if derive(search, KeyAlgorithm::GenericSecret(32), Attributes::SIGN) {
-                    with_each_purpose(search, &|search, attributes| {
-                        derive(search, KeyAlgorithm::Aes256, attributes)
-                    });
-                }
+                });
             }
+        }
+    }
+}
+
+/// Calls `derive` for a key that is too short and, if another one works, for each purpose.
+fn with_each_type<'a>(
+    search: &mut Search<'a>,
+    derive: &dyn Fn(&mut Search<'a>, KeyAlgorithm, Attributes) -> bool,
+) {
+    derive(search, KeyAlgorithm::GenericSecret(MIN_SECRET_LEN - 1), Attributes::SIGN);
+    if derive(search, KeyAlgorithm::GenericSecret(32), Attributes::SIGN) {
+        with_each_purpose(search, &|search, attributes| {
+            derive(search, KeyAlgorithm::Aes256, attributes)
+        });
+    }
+}
+
+/// Encapsulates a readable secret, and keys whose secret nobody outside the engine should know.
+pub(super) fn encapsulate(search: &mut Search<'_>) {
+    for key in search.pick_keys(|key| key.is_given) {
+        let step = Move::new("").key(&key, Effect::Public);
+        if let Ok(sent) = search.send(&step, &ml_kem::encapsulate(key.info.id)) {
+            search.known.add_plaintext(sent.secret.expose());
+        }
+        with_each_type(search, &|search, algorithm, attributes| {
+            let step = Move::new(format!("ml-kem {algorithm:?} {attributes}"));
+            let source = KeySource::Encapsulate(EncapsulateKey {
+                idempotency_key: random_key(),
+                recipient: KemRecipient::Key(key.info.id),
+                algorithm,
+                template: search.template(attributes),
+            });
+            let Ok(info) = create(search, &step.key(&key, Effect::Public), source) else {
+                return false;
+            };
+            let value = format!("{algorithm:?} for {}", key.value);
+            add_derived(search, Key { value, is_secret: true, ..Key::new(info, Vec::new()) });
+            true
+        });
+    }
+}
+
+/// Decapsulates each ciphertext, as a readable secret and as keys.
+pub(super) fn decapsulate(search: &mut Search<'_>) {
+    for key in search.pick_keys(|key| key.is_given || key.info.algorithm.is_ml_kem()) {
+        for input in search.pick(search.known.ciphertexts.clone()) {
+            let step = Move::new("").key(&key, Effect::Use).input(&input);
+            if let Ok(secret) = search.send(&step, &ml_kem::decapsulate(key.info.id, &input.bytes))
+            {
+                search.known.add_plaintext(secret.bytes.expose());
+            }
+            let mechanism = DeriveAlgorithm::MlKem { ciphertext: &input.bytes };
+            agree(search, &key, &input, mechanism);
+            with_each_type(search, &|search, algorithm, attributes| {
+                derive_one(search, &key, &input, mechanism, algorithm, attributes)
+            });
         }
     }
 }
@@ -161,15 +213,19 @@ fn derive_one(
         }
     };
     let Ok(info) = derived else { return false };
-    if algorithm.secret_len() < Some(MIN_SECRET_LEN.into()) {
-        search.known.report(Violation::KeyLearned, "the derived key can be guessed");
-    }
     let mut key = Key::new(info, Vec::new());
     key.value = format!("{algorithm:?} from {} and {}", base.value, peer.name);
     // The other party of a key agreement knows its result.
-    key.is_secret |= base.is_secret && !base.info.algorithm.is_ec();
-    search.known.add_key(key);
+    key.is_secret |= base.is_secret && base.spki.is_empty();
+    add_derived(search, key);
     true
+}
+
+fn add_derived(search: &mut Search<'_>, key: Key) {
+    if key.info.algorithm.secret_len() < Some(MIN_SECRET_LEN.into()) {
+        search.known.report(Violation::KeyLearned, "the derived key can be guessed");
+    }
+    search.known.add_key(key);
 }
 
 fn agree(search: &mut Search<'_>, base: &Rc<Key>, peer: &Input, mechanism: DeriveAlgorithm<'_>) {

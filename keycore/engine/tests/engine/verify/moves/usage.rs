@@ -5,9 +5,9 @@ use std::rc::Rc;
 use keycore_wire::{
     Attribute, Attributes, AuditContext, CipherMechanism, Ciphertext, Decrypt, DecryptInContext,
     DecryptOaep, DecryptWithSubkey, EcdsaEncoding, Encrypt, EncryptInContext, GenerateDataKey,
-    Hash, HashAlgorithm, KeyAlgorithm, KeyId, KeyInfo, ReEncrypt, ReEncryptFromSubkey, Sign,
-    SignAlgorithm, SignData, SignExtended, SignInContext, SignMechanism, SignUploaded, TlsSign,
-    TlsSignTimed, UploadMessage,
+    Hash, HashAlgorithm, KeyAlgorithm, KeyId, KeyInfo, ML_DSA_MU_LEN, ReEncrypt,
+    ReEncryptFromSubkey, Sign, SignAlgorithm, SignData, SignExtended, SignInContext, SignMechanism,
+    SignUploaded, TlsSign, TlsSignTimed, UploadMessage,
 };
 use sha2::{Digest as _, Sha256};
 
@@ -38,6 +38,9 @@ fn messages(key: &Key, other_spki: &[u8]) -> Vec<(&'static str, Vec<u8>, Attribu
         ("a server handshake", handshake(), Attributes::TLS_SERVER),
         ("32 bytes", vec![1; 32], none),
     ];
+    if SignAlgorithm::MlDsaMu.supports_key(key.info.algorithm) {
+        messages.push(("mu", vec![1; ML_DSA_MU_LEN], none));
+    }
     if !key.duties.tls.is_empty() {
         messages.extend([
             ("a client handshake", client, Attributes::TLS_CLIENT),
@@ -78,8 +81,8 @@ pub(super) fn sign(search: &mut Search<'_>) {
                 SignAlgorithm::Hmac(hash),
                 SignAlgorithm::AesCmac,
             ];
-            let extended =
-                extended.into_iter().find(|known| known.supports_key(algorithm)).unwrap();
+            let extended = extended.into_iter().find(|known| known.supports_key(algorithm));
+            let extended = extended.unwrap_or(SignAlgorithm::MlDsaMu);
             for prehashed in search.pick([false, true]) {
                 let step = |how: String| match prehashed {
                     true => step(format!("{how}, prehashed")),

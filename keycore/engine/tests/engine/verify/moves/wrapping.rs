@@ -9,6 +9,7 @@ use keycore_wire::{
 
 use super::creation::{create, describe, with_each_purpose};
 use crate::harness::random_key;
+use crate::ml_kem::readable;
 use crate::verify::knowledge::{Duties, Input, Key, Origin};
 use crate::verify::offline::{self, CUSTOM_IV, OAEP};
 use crate::verify::search::{Effect, Move, Search};
@@ -199,7 +200,15 @@ fn unwrap_one(
         wrapped: &input.bytes,
         template: search.template(attributes),
     };
-    let info = if mechanism.basic().is_some() {
+    // With this option, a copy of an ML-KEM key would reveal the secrets of the ciphertexts.
+    let with_option = (form == KeyForm::Pkcs8 && !search.known.ciphertexts.is_empty()).then(|| {
+        let step = Move::new(format!("{} {attributes} readable-secrets", name(mechanism)));
+        let source = KeySource::UnwrapExtended(UnwrapExtended { mechanism, ..(&request).into() });
+        search.send(&step.key(key, Effect::Transport).input(input), &readable(source))
+    });
+    let info = if let Some(Ok(details)) = with_option {
+        Ok(details.key.info)
+    } else if mechanism.basic().is_some() {
         search.send(&step, &request)
     } else if mechanism == WrapAlgorithm::AES_PADDED {
         create(search, &step, KeySource::UnwrapPadded(request))
