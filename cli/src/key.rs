@@ -258,6 +258,7 @@ impl KeyCommand {
                 connection.as_user(|engine| {
                     let key = engine.find(key)?;
                     guard.check(engine, &key)?;
+                    crate::kms::check_rotation_allowed(&key)?;
                     match *grace {
                         Some(grace) => rotate(engine, key.id, grace),
                         None if *keep || is_kept_by_default(engine, &key)? => {

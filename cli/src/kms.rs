@@ -13,7 +13,7 @@ mod principal;
 mod records;
 mod vault_export;
 
-pub(crate) use key::check_grace_period_allowed;
+pub(crate) use key::{check_grace_period_allowed, check_rotation_allowed};
 
 #[derive(Subcommand)]
 pub(crate) enum KmsCommand {

@@ -10,7 +10,7 @@ use hsm_kms_records::{
 use keycore_files::printable;
 use keycore_wire::{
     AttributeChange, FindKey, KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeySelector, KeyState,
-    ListKeyVersions, NEVER_EXPIRES, ObjectFilter, RefusalCode, SetAttribute,
+    ListKeyVersions, NEVER_EXPIRES, ObjectFilter, RefusalCode, SetAttribute, UsageOption,
 };
 use serde_json::json;
 
@@ -168,6 +168,18 @@ pub(crate) fn check_grace_period_allowed(engine: &UserClient, key: KeyId) -> Res
     Err(error_with_advice(problem, "rotate it with --keep"))
 }
 
+/// Fails for an ML-KEM key of the KMS. A ciphertext does not name its version, so the next version
+/// would return a wrong secret for it, without an error.
+pub(crate) fn check_rotation_allowed(key: &KeyInfo) -> Result<(), CliError> {
+    if key.algorithm.is_ml_kem() && key.label.as_str().starts_with("kms/") {
+        return Err(error_with_advice(
+            "this is an ML-KEM key of the KMS, whose ciphertexts would give wrong secrets",
+            "create another KMS key, and keep this one for its ciphertexts",
+        ));
+    }
+    Ok(())
+}
+
 /// Returns whether any XKS access key is allowed to use this key.
 fn is_exposed_through_xks(engine: &UserClient, key: &KeyInfo) -> Result<bool, CliError> {
     let label = key.label.as_str();
@@ -208,6 +220,15 @@ fn adopt(
             "use AES-256 that encrypts, a key pair that signs, RSA or ML-KEM that encrypts, or a \
              secret of 28, 32, 48 or 64 bytes that signs, without a quorum for its use",
         ));
+    }
+    if key.current.algorithm.is_ml_kem() {
+        let options = crate::query::usage_options(engine, &key.current)?;
+        if key.versions.len() > 1 || !options.contains(&UsageOption::ReadableSecrets.name()) {
+            return Err(error_with_advice(
+                "KMS needs an ML-KEM key that has readable-secrets, and was never rotated",
+                "create one with CreateKey, or with --with readable-secrets",
+            ));
+        }
     }
     // Transit ciphertexts refer to versions by number, which would shift if an old one were
     // deleted.

@@ -121,7 +121,12 @@ fn encode(template: &Template) -> Result<Vec<u8>> {
             let algorithm = ml_dsa(template.number(CKA_PARAMETER_SET)?)?;
             Ok(info(algorithm, &[], template.required(CKA_VALUE)?))
         }
-        CKK_ML_KEM => Ok(info(ml_kem(template)?.1, &[], template.required(CKA_VALUE)?)),
+        CKK_ML_KEM => match (ml_kem(template)?, template.required(CKA_VALUE)?) {
+            ((algorithm, id), key) if key.len() == ml_kem_key_len(algorithm) => {
+                Ok(info(id, &[], key))
+            }
+            _ => Err(invalid("CKA_VALUE has the wrong length for this ML-KEM parameter set")),
+        },
         other => Err(unknown(other)),
     }
 }
@@ -138,6 +143,15 @@ pub(super) fn ml_kem(template: &Template) -> Result<(KeyAlgorithm, &'static [u8]
     match ML_KEM.iter().find(|(number, ..)| *number == set) {
         Some(&(_, algorithm, id)) => Ok((algorithm, id)),
         None => Err(invalid("CKA_PARAMETER_SET is not an ML-KEM parameter set")),
+    }
+}
+
+/// Returns the length of an encapsulation key (FIPS 203, table 3).
+fn ml_kem_key_len(algorithm: KeyAlgorithm) -> usize {
+    match algorithm {
+        KeyAlgorithm::MlKem512 => 800,
+        KeyAlgorithm::MlKem768 => 1184,
+        _ => 1568,
     }
 }
 

@@ -214,6 +214,18 @@ class Commands(Table):
         ]:
             self.refused(f"kms {line}", expected)
 
+    def test_an_ml_kem_key_has_one_version_and_readable_secrets(self):
+        closed, rotated, usable = (unique() for _ in range(3))
+        generate = "key generate-asymmetric-pair ml-kem --usage encrypt --label"
+        hsm(f"{generate} {closed}")
+        hsm(f"{generate} {rotated} --with readable-secrets")
+        hsm(f"key rotate {rotated} --keep")
+        self.refused(f"kms key adopt {closed}", "readable-secrets")
+        self.refused(f"kms key adopt {rotated}", "never rotated")
+        hsm(f"{generate} {usable} --with readable-secrets")
+        key = hsm(f"kms key adopt {usable}")["key_id"]
+        self.refused(f"key rotate kms/{key} --keep", "wrong secrets")
+
     def test_adopted_keys_keep_their_versions(self):
         label = f"not-for-xks/{unique()}"
         hsm(f"key generate-symmetric aes --label {label} --usage encrypt")
