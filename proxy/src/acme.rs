@@ -53,7 +53,7 @@ pub(crate) use renew_now::{RenewError, Request, ordering_site, request_post_quan
 pub(crate) use revoked::{Revoked, is_revoked};
 pub(crate) use site::AcmeSite;
 pub(crate) use warnings::{
-    Renewal, cluster_sites, cluster_warnings, failed_orders, key_warnings, last_failure,
+    Renewal, cluster_sites, cluster_warnings, failed_orders, in_use, key_warnings, last_failure,
     site_renewal, storage_problem,
 };
 
@@ -237,8 +237,9 @@ async fn follow_plans<T>(
         }
         let has_cluster = running.iter().any(|it| it.cluster.is_some());
         metrics.retain(|site| {
+            let name = CertificateKind::PostQuantum.name_from_subject(site).unwrap_or(site);
             running.iter().any(|it| it.sites.contains_key(site))
-                || (has_cluster && site.split(' ').next() == Some(cluster::METRICS_NAME))
+                || (has_cluster && name == cluster::METRICS_NAME)
         });
         let has_plain_listener = plan.as_ref().is_some_and(|plan| plan.has_plain_listener);
         let site_count = authorities.iter().map(|it| it.sites.len()).sum();
@@ -388,16 +389,16 @@ impl Observed {
             HostPattern::certified_name_of(StreamOptions::host_of(site)).into()
         };
         let mut observed = Self { site_count, ..Self::default() };
-        observed.with_rotated_key.extend(health.with_rotated_key.iter().map(|site| name(site)));
+        let rotated = health.with_rotated_key.iter();
+        observed.with_rotated_key.extend(rotated.map(|(kind, site)| kind.subject(&name(site))));
         for entry in &health.problems {
-            let (sites, kind) = match entry.problem {
-                Problem::Key(_) => (&mut observed.without_key, CertificateKind::Classical),
-                Problem::NegotiatedKey(_) => {
-                    (&mut observed.without_key, CertificateKind::PostQuantum)
-                }
-                Problem::KeyExpires(_) => {
-                    (&mut observed.with_rotated_key, CertificateKind::Classical)
-                }
+            let (kind, problem) = match &entry.problem {
+                Problem::Negotiated(problem) => (CertificateKind::PostQuantum, &**problem),
+                problem => (CertificateKind::Classical, problem),
+            };
+            let sites = match problem {
+                Problem::Key(_) => &mut observed.without_key,
+                Problem::KeyExpires(_) => &mut observed.with_rotated_key,
                 _ => continue,
             };
             sites.insert(kind.subject(&name(&entry.site)));

@@ -155,9 +155,7 @@ impl Kind {
             Self::RequestsFailing => "see the logs of the application and the proxy",
             Self::RenewalFailing => "fix the cause, then run `hsm-proxy renew` for the site",
             Self::UpgradeFailed => "fix the cause, which the log has, and send SIGUSR2 again",
-            Self::PostQuantum => {
-                "renew or replace it; while it is unusable, clients get the classical certificate"
-            }
+            Self::PostQuantum => "renew or replace it, and keep a classical certificate beside it",
             Self::KeyEnds => "get a certificate for the new key before that",
         }
     }

@@ -385,11 +385,13 @@ impl AcmeClient {
         schedule: &mut Schedule,
     ) -> Result<(), AcmeError> {
         let mut settings = self.settings_of(site);
-        let _sequential_guard = if settings.dns_sequential {
-            Some(self.dns_sequential_lock.lock().await)
-        } else {
-            None
-        };
+        // A post-quantum order takes this lock only for its authorizations.
+        let _sequential_guard =
+            if settings.dns_sequential && site.kind == CertificateKind::Classical {
+                Some(self.dns_sequential_lock.lock().await)
+            } else {
+                None
+            };
         let started = SystemTime::now();
         let limit = self.attempt_timeout.saturating_add(site.propagation_time(&settings));
         let mut limit = limit.saturating_mul(site.orders_per_dns_queue(&settings));
@@ -686,7 +688,11 @@ impl AcmeClient {
         failed: &mut FailedNames,
     ) -> Result<Chain, AcmeError> {
         let steps = async {
-            let order = flow.authorize(url, failed).await?;
+            let authorization = flow.authorize(url, failed);
+            let order = match site.kind {
+                CertificateKind::Classical => authorization.await?,
+                CertificateKind::PostQuantum => self.in_turn(site, Box::pin(authorization)).await?,
+            };
             if !std::mem::replace(&mut progress.is_finalized, true) {
                 progress.stalls = 0;
                 self.write(site, progress).await?;

@@ -241,18 +241,22 @@ pub(crate) fn site_renewal(
 pub(crate) fn cluster_warnings(config: &Config, keys: &dyn KeySource) -> Vec<String> {
     let is_used = config.sites.iter().any(|site| site.cert.is_ordered_in_cluster());
     let Some(objects) = keys.objects().filter(|_| is_used) else { return Vec::new() };
-    let post_quantum = ClusterHosts::from_config(config).with_post_quantum(&config.acme);
+    let is_in_use = in_use(config);
     let warning = |site: StoredSite| {
-        let name = site.name.as_str();
-        if site.kind == CertificateKind::PostQuantum {
-            post_quantum.find(name)?;
-        }
-        Some(failure_warning(&site.kind.subject(name), &site.renewal?.failure?))
+        let subject = site.kind.subject(site.name.as_str());
+        is_in_use(&site).then_some(failure_warning(&subject, &site.renewal?.failure?))
     };
     match stored_certificates(&*objects) {
         Ok(sites) => sites.into_iter().filter_map(warning).take(MAX_FAILURES).collect(),
         Err(error) => vec![format!("the cluster's sites were not checked: {error}")],
     }
+}
+
+/// Returns a filter that leaves out the post-quantum certificates that `config` has turned off.
+pub(crate) fn in_use(config: &Config) -> impl Fn(&StoredSite) -> bool {
+    let sites = config.sites.iter().filter(|site| site.cert.is_ordered_in_cluster());
+    let hosts = ClusterHosts::new(sites).with_post_quantum(&config.acme);
+    move |site| site.kind == CertificateKind::Classical || hosts.find(site.name.as_str()).is_some()
 }
 
 /// Returns the sites stored in the cluster, if the configuration serves them. Returns none after a

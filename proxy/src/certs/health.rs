@@ -81,10 +81,10 @@ pub(crate) enum Problem {
     EmptyRoot(Arc<str>),
     /// An OCSP response is configured or required, but not stapled.
     NotStapled(Arc<str>),
+    /// The last order for a site of the cluster has failed.
+    OrderFailed,
     /// A negotiated certificate has this problem. Its clients can get the site's usual one.
-    Negotiated(Arc<str>),
-    /// The same, if its key can't sign.
-    NegotiatedKey(Arc<str>),
+    Negotiated(Box<Self>),
 }
 
 /// A certificate's validity period.
@@ -97,10 +97,12 @@ pub(crate) struct Validity {
 impl Problem {
     /// Turns the problem of a negotiated certificate into a warning.
     pub(crate) fn of_negotiated(self) -> Self {
-        match self {
-            Self::Key(reason) => Self::NegotiatedKey(reason),
-            other => Self::Negotiated(other.to_string().into()),
-        }
+        Self::Negotiated(Box::new(self))
+    }
+
+    /// Reports why clients can't get a negotiated certificate as they should.
+    pub(crate) fn unusable_negotiated(reason: impl fmt::Display) -> Self {
+        Self::BrokenChain(reason.to_string().into()).of_negotiated()
     }
 
     /// Whether clients are refused, or get an older certificate than the one in the file. Otherwise
@@ -161,7 +163,7 @@ impl Problem {
             | Self::EmptyRoot(_)
             | Self::NotStapled(_)
             | Self::Negotiated(_)
-            | Self::NegotiatedKey(_)
+            | Self::OrderFailed
             | Self::DependencyExpires(_) => 0,
         }
     }
@@ -185,7 +187,8 @@ impl Problem {
             Self::Pending(_) | Self::Absent(_) | Self::EmptyDirectory(_) => Kind::NoCertificate,
             Self::KeyType(_) => Kind::KeyType,
             Self::NotStapled(_) => Kind::NotStapled,
-            Self::Negotiated(_) | Self::NegotiatedKey(_) => Kind::PostQuantum,
+            Self::OrderFailed => Kind::RenewalFailing,
+            Self::Negotiated(_) => Kind::PostQuantum,
             Self::Stale { .. } => Kind::Stale,
             Self::File(file) if file.effect == Effect::Substituted => Kind::StaleFile,
             Self::File(_)
@@ -211,10 +214,10 @@ impl Problem {
             | Self::NoRevocationList(text)
             | Self::ClientsRefused(text)
             | Self::Absent(text)
-            | Self::Negotiated(text)
             | Self::UpperCaExpires(text)
             | Self::DependencyExpires(text)
             | Self::File(FileProblem { reason: text, .. }) => (self.kind(), Arc::clone(text)),
+            Self::Negotiated(problem) => (self.kind(), problem.to_string().into()),
             problem => (problem.kind(), Arc::default()),
         }
     }
@@ -238,9 +241,8 @@ impl fmt::Display for Problem {
             | Self::UpperCaExpires(reason)
             | Self::DependencyExpired(reason)
             | Self::DependencyExpires(reason) => f.write_str(reason),
-            Self::Negotiated(reason) | Self::NegotiatedKey(reason) => {
-                write!(f, "the post-quantum certificate: {reason}")
-            }
+            Self::OrderFailed => f.write_str("its order failed; see hsm site show"),
+            Self::Negotiated(problem) => write!(f, "the post-quantum certificate: {problem}"),
             Self::File(problem) => write!(f, "{problem}"),
             Self::KeyType(algorithm) => {
                 write!(f, "browsers such as Chromium don't support the key type {algorithm}")

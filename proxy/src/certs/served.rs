@@ -15,6 +15,7 @@ use crate::certs::ocsp;
 use crate::certs::replacement::{Decision, Judge};
 use crate::certs::retained::RetainedChain;
 use crate::certs::selection::Certificates;
+use crate::certs::trust_anchor::Audience;
 use crate::config::{HostPattern, SiteSettings};
 use crate::file_loader::{Effect, FileProblem};
 use crate::signing::Side;
@@ -24,6 +25,8 @@ pub(crate) struct SiteCertificates {
     pub(crate) side: Side,
     /// Whether the clients may be browsers.
     pub(crate) is_for_https: bool,
+    /// The configured files, in their order.
+    pub(crate) files: Vec<PathBuf>,
     pub(crate) served: Vec<ServedCertificate>,
     /// The certificates that only clients with their trust anchor get.
     pub(crate) negotiated: Vec<ServedCertificate>,
@@ -79,6 +82,7 @@ impl SiteCertificates {
         Self {
             side,
             is_for_https: false,
+            files: Vec::new(),
             served: Vec::new(),
             negotiated: Vec::new(),
             unreadable_post_quantum: None,
@@ -125,10 +129,15 @@ impl SiteCertificates {
         let key_type = key_type_problem(algorithms).filter(|_| self.is_for_https);
         let negotiated = self.negotiated.iter().flat_map(move |it| {
             let anchor = it.certificate.audience.anchor().err();
-            let anchor = anchor.map(|error| Problem::Negotiated(error.to_string().into()));
+            let anchor = anchor.map(Problem::unusable_negotiated);
             problems_of(it).into_iter().map(Problem::of_negotiated).chain(anchor)
         });
-        let negotiated = negotiated.chain(self.unreadable_post_quantum.clone());
+        let mut negotiated: Vec<_> =
+            negotiated.chain(self.unreadable_post_quantum.clone()).collect();
+        if self.is_for_https && self.served.iter().any(ServedCertificate::is_negotiated) {
+            let reason = "the site has no other one, so all clients get it, and most refuse it";
+            negotiated.push(Problem::unusable_negotiated(reason));
+        }
         own.chain(interim)
             .chain(self.pending.clone())
             .chain(files)
@@ -215,13 +224,19 @@ impl SiteCertificates {
         index: usize,
         files: &[PathBuf],
     ) -> Option<&ServedCertificate> {
-        let same = self.served.iter().chain(&self.negotiated).find(|it| it.path == files[index]);
-        let replaced = self.served.get(index).filter(|served| !files.contains(&served.path));
-        same.or(replaced)
+        let find =
+            |path: &PathBuf| self.served.iter().chain(&self.negotiated).find(|it| it.path == *path);
+        let replaced = self.files.get(index).filter(|path| !files.contains(path));
+        find(&files[index]).or_else(|| find(replaced?))
     }
 }
 
 impl ServedCertificate {
+    /// Whether it is meant only for the clients that name its trust anchor.
+    pub(crate) fn is_negotiated(&self) -> bool {
+        self.certificate.audience != Audience::Everyone
+    }
+
     /// Returns the chain that is served instead of the one in the file, and why.
     pub(crate) fn retained_chain(&self) -> Option<(Chain, &Problem)> {
         let problem = &self.rejected.as_ref()?.problem;

@@ -87,7 +87,7 @@ pub(super) fn run(options: &Options) -> Result<ExitCode, Box<dyn Error>> {
         Ok(None) | Err(_) => from_files(&config, &keys)?,
     };
     if listing.has_cluster {
-        listing.add_cluster(&keys);
+        listing.add_cluster(&config, &keys);
     }
     listing.add_labels(&keys);
     let text = if options.json {
@@ -222,11 +222,12 @@ impl Listing {
         }
     }
 
-    fn add_cluster(&mut self, keys: &EngineKeys) {
+    fn add_cluster(&mut self, config: &Config, keys: &EngineKeys) {
+        let is_in_use = acme::in_use(config);
         let Some(objects) = keys.objects() else { return };
         let listed = objects.each_page(&ObjectFilter::All, &mut |page| {
             let contents = page.objects.iter().map(|it| &it.content);
-            for site in contents.filter_map(StoredSite::from_any_content) {
+            for site in contents.filter_map(StoredSite::from_any_content).filter(&is_in_use) {
                 let name = &site.kind.subject(site.name.as_str());
                 let chain = Chain::from_stored(&site);
                 let renewal = site

@@ -102,9 +102,10 @@ fn renew(config: &Config, host: &str) -> Result<String, Box<dyn std::error::Erro
     match request_post_quantum(config, host, &request) {
         Ok(false) => Ok(format!("renewed until {not_after}")),
         Ok(true) => Ok(format!("renewed until {not_after}; its post-quantum order follows")),
-        Err(error) => {
-            Err(format!("renewed, but its post-quantum order was not requested: {error}").into())
-        }
+        // A script would repeat a failed command, and order another classical certificate.
+        Err(error) => Ok(format!(
+            "renewed until {not_after}; warning: its post-quantum order was not requested: {error}"
+        )),
     }
 }
 

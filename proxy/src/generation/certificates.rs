@@ -21,7 +21,6 @@ use crate::certs::negotiated::Negotiated;
 use crate::certs::replacement::{Decision, Judge};
 use crate::certs::selection::{Certificates, NeverChosen};
 use crate::certs::served::{Candidate, RejectedReplacement, ServedCertificate, SiteCertificates};
-use crate::certs::trust_anchor::Audience;
 use crate::certs::{cnsa2, ocsp};
 use crate::config::{Config, Document, HostPattern, SiteSettings};
 use crate::file_loader::{Effect, FileLoader, Unusable};
@@ -241,7 +240,7 @@ impl<'a> CertificateLoader<'a> {
             Err(CertificateError::Chain(ChainError::Unreadable { source, .. }))
                 if source.kind() == ErrorKind::NotFound => {}
             Err(error) => {
-                site.unreadable_post_quantum = Some(Problem::Negotiated(error.to_string().into()));
+                site.unreadable_post_quantum = Some(Problem::unusable_negotiated(error));
             }
         }
     }
@@ -295,6 +294,7 @@ impl<'a> CertificateLoader<'a> {
             self.previous.and_then(|previous| previous.site_certificates.get(settings.name()));
         let mut site = SiteCertificates::new(Side::Server);
         site.is_for_https = settings.stream.is_none();
+        site.files.clone_from(&files);
         if files.is_empty() && !settings.cert.is_ordered_in_cluster() {
             site.pending = Some(Problem::Pending("the controller has provided none".into()));
         }
@@ -307,7 +307,7 @@ impl<'a> CertificateLoader<'a> {
             }
         }
         // If the site lists no other kind of certificate, all clients get these.
-        let is_negotiated = |it: &ServedCertificate| it.certificate.audience != Audience::Everyone;
+        let is_negotiated = ServedCertificate::is_negotiated;
         if !errors.is_empty() || !site.served.iter().all(is_negotiated) {
             (site.negotiated, site.served) = site.served.into_iter().partition(is_negotiated);
             files.retain(|path| site.negotiated.iter().all(|it| it.path != *path));
@@ -563,8 +563,11 @@ impl<'a> CertificateLoader<'a> {
         }
         self.record(purpose, &served);
         let certified_key = Arc::clone(&served.certificate.certified_key);
-        let certificates =
-            SiteCertificates { served: vec![served], ..SiteCertificates::new(Side::Client) };
+        let certificates = SiteCertificates {
+            files: vec![path.to_owned()],
+            served: vec![served],
+            ..SiteCertificates::new(Side::Client)
+        };
         self.client_certs.insert(name, certificates);
         Ok(certified_key)
     }

@@ -11,13 +11,14 @@ use hsm_certs::CertificateKind;
 use keycore_sync::lock;
 use time::OffsetDateTime;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{AcmeClient, AcmeSite};
 use crate::acme::adoption::is_wildcard_copy;
 use crate::acme::directory::DirectoryCache;
 use crate::acme::error::AcmeError;
 use crate::acme::https::HttpsClient;
+use crate::acme::order::{Order, VALIDATION_TIMEOUT};
 use crate::acme::order_params::OrderParams;
 use crate::acme::state::{Progress, SiteFiles};
 use crate::acme::storage::Storage;
@@ -90,6 +91,22 @@ impl AcmeClient {
         Some(permit)
     }
 
+    /// Runs the authorizations of a post-quantum order. With `dns-sequential`, classical orders wait
+    /// meanwhile, so this has a short timeout.
+    pub(super) async fn in_turn(
+        &self,
+        site: &AcmeSite,
+        authorization: impl Future<Output = Result<Order, AcmeError>>,
+    ) -> Result<Order, AcmeError> {
+        let settings = self.settings_of(site);
+        if !settings.dns_sequential {
+            return authorization.await;
+        }
+        let _guard = self.dns_sequential_lock.lock().await;
+        let limit = VALIDATION_TIMEOUT.saturating_add(site.propagation_time(&settings));
+        timeout(limit, authorization).await.unwrap_or(Err(AcmeError::AttemptTimeout(limit)))
+    }
+
     /// Returns the first delay after a failed order.
     pub(super) fn first_backoff(&self, site: &AcmeSite) -> Duration {
         match site.kind {
@@ -106,6 +123,8 @@ impl AcmeClient {
             *lock(&self.paused_until) = Instant::now().checked_add(pause);
         }
         if progress.has_discarded_certificate {
+            // Otherwise any edit of `[acme]` would end the pause.
+            progress.failed_with.clear();
             let now = std::time::SystemTime::now();
             progress.set_pause(now, progress.pause(now).max(retry.saturating_mul(DISCARD_FACTOR)));
         }

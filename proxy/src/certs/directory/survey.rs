@@ -291,9 +291,9 @@ impl Index {
                 let not_after = validity.usable_until(&key);
                 survey.earliest.push(Expiry { site: name.clone(), not_after });
             }
-            problems.extend(anchor_error.map(|it| Problem::Negotiated(it.to_string().into())));
+            problems.extend(anchor_error.map(Problem::unusable_negotiated));
             if status.has_failed {
-                problems.push(Problem::Negotiated("its order failed; see hsm site show".into()));
+                problems.push(Problem::OrderFailed.of_negotiated());
             }
             for problem in problems.into_iter().take(MAX_LISTED - survey.problems.len()) {
                 survey.problems.push(SiteProblem { site: name.clone(), problem, expires_at: None });

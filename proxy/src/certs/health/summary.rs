@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 
+use hsm_certs::CertificateKind;
 use keycore_sync::lock;
 use time::OffsetDateTime;
 
@@ -31,7 +32,7 @@ pub(crate) struct Health {
     /// The same for the post-quantum certificates.
     pub(crate) earliest_post_quantum: Vec<Expiry>,
     /// The configured sites with a rotated key; at most [`MAX_LISTED`].
-    pub(crate) with_rotated_key: Vec<Box<str>>,
+    pub(crate) with_rotated_key: Vec<(CertificateKind, Box<str>)>,
     /// The sites stored in the cluster. The other fields include them, except `with_rotated_key`.
     pub(crate) cluster: Option<Arc<Survey>>,
 }
@@ -65,10 +66,11 @@ impl Health {
         let mut health = Self::default();
         for (site, certificates) in sites {
             let is_rotated = |key| matches!(keys.state(key), KeyState::Signs { until: Some(_) });
-            if health.with_rotated_key.len() < MAX_LISTED
-                && certificates.all().any(|certificate| is_rotated(&certificate.key))
-            {
-                health.with_rotated_key.push(site.clone());
+            if certificates.all().any(|it| is_rotated(&it.key)) {
+                health.with_rotated_key.push((CertificateKind::Classical, site.clone()));
+            }
+            if certificates.all_negotiated().any(|it| is_rotated(&it.key)) {
+                health.with_rotated_key.push((CertificateKind::PostQuantum, site.clone()));
             }
             let expires_at = certificates.usable_until(keys);
             let problems = certificates.problems(keys, now);
@@ -91,6 +93,7 @@ impl Health {
         let failing = health.problems.iter().filter(|entry| entry.problem.severity() > 0);
         health.failing = failing.map(|entry| &entry.site).collect::<HashSet<_>>().len();
         health.stale = health.problems.iter().filter(|entry| entry.problem.is_stale()).count();
+        health.with_rotated_key.truncate(MAX_LISTED);
         health.sort_and_truncate();
         health
     }
@@ -180,9 +183,7 @@ fn log_message(problem: &Problem) -> &'static str {
         Problem::Pending(_) => "no certificate yet: clients are refused until one is available",
         Problem::DependencyExpired(_) => "handshakes fail until it is renewed",
         Problem::Absent(_) | Problem::EmptyDirectory(_) => "a certificate is missing",
-        Problem::Negotiated(_) | Problem::NegotiatedKey(_) => {
-            "the post-quantum certificate has a problem"
-        }
+        Problem::Negotiated(_) => "the post-quantum certificate has a problem",
         Problem::EmptyRoot(_) => "the site has no files",
         Problem::NotStapled(_) => "an OCSP response is not stapled",
         Problem::DependencyExpires(_) | Problem::UpperCaExpires(_) => {

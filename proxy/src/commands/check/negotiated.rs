@@ -32,7 +32,7 @@ pub(super) fn check(
         let mut report = Section { file: Some(served.path.clone()), ..site_section(site) };
         served.name_problems.iter().for_each(|problem| report.add(problem));
         if let Err(error) = served.certificate.audience.anchor() {
-            report.add(&Problem::Negotiated(error.to_string().into()));
+            report.add(&Problem::unusable_negotiated(error));
         }
         match Chain::load(&served.path) {
             Ok(chain) => {

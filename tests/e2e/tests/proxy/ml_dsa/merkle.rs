@@ -88,7 +88,7 @@ fn an_acme_site_gets_both_certificates_and_each_client_the_right_one() {
     let ca = fixture.serve_with_acme(Format::Draft07, DAY, &tables);
     let server = fixture.address();
     let first = await_merkle(server, HOST, None);
-    await_merkle(stream, "db.example.org", None);
+    let of_stream = await_merkle(stream, "db.example.org", None);
     let wildcard = await_merkle(server, "a.w.example.org", None);
     assert!(!connect(stream, "db.example.org", &[]).unwrap().is_ml_dsa);
 
@@ -158,6 +158,10 @@ fn an_acme_site_gets_both_certificates_and_each_client_the_right_one() {
     fixture.command("renew www.example.org").success();
     await_merkle(server, HOST, Some(&third));
     assert_eq!(ca.orders(HOST), [2, 4]);
+    fixture.hsm("web", "key rotate hsm-proxy-acme-db.example.org-ml-dsa-44 --grace 1h").success();
+    // A reload checks the keys at once.
+    fixture.command("reload").success();
+    await_merkle(stream, "db.example.org", Some(&of_stream));
 
     fixture.proxy.reload("profile = 'mtc'", "profile = 'mct'").success();
     let report = fixture.proxy.check().success();
@@ -177,6 +181,8 @@ fn a_failing_post_quantum_order_leaves_the_classical_one_alone() {
     let steps = steps.into_iter().chain(["certificate", "garbage", "other-key"]);
     let mut hosts: Vec<_> = steps.map(|step| format!("{step}.example.org")).collect();
     let tables: String = hosts.iter().map(|host| acme_site(host)).collect();
+    // With this key, all orders of a CA share a lock.
+    let tables = format!("dns-sequential = true\n{tables}");
     let lifetime = Duration::from_secs(24);
     let ca = fixture.serve_with_acme(Format::Draft07, lifetime, &(tables + &acme_site(HOST)));
     let server = fixture.address();
@@ -189,6 +195,8 @@ fn a_failing_post_quantum_order_leaves_the_classical_one_alone() {
     }
     await_merkle(server, HOST, Some(&first));
 
+    // An unrelated edit ends the backoff, but not the pause after a discarded certificate.
+    fixture.proxy.reload("[acme]", "[acme]\ncontact = ['mailto:a@example.org']").success();
     // This order never ends, and occupies the only permit of post-quantum orders.
     let stuck = "processing.example.org";
     fixture.proxy.reload(&acme_site(HOST), &acme_site(stuck)).success();
@@ -324,4 +332,15 @@ fn a_file_is_served_by_its_properties_and_damage_costs_only_that_certificate() {
     let metrics = fixture.proxy.page("/metrics");
     assert_eq!(metrics.matches("problem=\"post-quantum\"").count(), 3, "{metrics}");
     assert!(metrics.contains("hsm_proxy_failing_sites 0"), "{metrics}");
+
+    // A renamed classical file is compared with its predecessor, wherever the other file is listed.
+    let list = |second| format!("{:?}", [fixture.pem("bare"), fixture.pem(second)]);
+    fixture.generate("web", "elsewhere", "p384", "tls-server");
+    fixture.certify("elsewhere", "root", "--dns elsewhere.example");
+    let refused = fixture.proxy.reload(&list("classical"), &list("elsewhere"));
+    assert!(refused.stderr.contains("the previous certificate is served"), "{refused:?}");
+    fixture.proxy.reload(&list("elsewhere"), &format!("{:?}", fixture.pem("bare")));
+    wait::eventually("a site without a classical certificate is reported", || {
+        fixture.proxy.page("/readyz").contains("all clients get it")
+    });
 }
