@@ -333,7 +333,7 @@ fn bound_signer(info: &KeyInfo, scheme: &Scheme) -> Result<TlsSigner> {
         return if has_message {
             TlsSigner::new(info, scheme.algorithm)
         } else {
-            Err(tls::message_required(info))
+            Err(tls::message_required(info, scheme.algorithm))
         };
     }
     let signs_csr = info.attributes.has_any(SIGNS_CSR);

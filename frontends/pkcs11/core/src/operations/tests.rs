@@ -29,6 +29,7 @@ use crate::module::Module;
 use crate::objects::{Object, SessionObject};
 use crate::output::Output;
 use crate::template::Template;
+use crate::vendor::CKM_ML_DSA_EXTERNAL_MU;
 
 mod fake_engine;
 
@@ -242,6 +243,10 @@ fn a_tls_key_signs_whole_messages_only() {
         let raw = Signing::new(&plain(CKM_ECDSA), &key).err().unwrap();
         assert_eq!(raw.code, CKR_KEY_FUNCTION_NOT_PERMITTED);
         assert!(raw.reason.contains("CKM_ECDSA_SHA256"), "{raw}");
+        let ml_dsa = Object::PrivateKey(engine.key(KeyAlgorithm::MlDsa44, Attributes::TLS_SERVER));
+        let mu = Signing::new(&plain(CKM_ML_DSA_EXTERNAL_MU), &ml_dsa).err().unwrap();
+        assert_eq!(mu.code, CKR_KEY_FUNCTION_NOT_PERMITTED);
+        assert!(mu.reason.contains("use CKM_ML_DSA ") && !mu.reason.contains("ECDSA"), "{mu}");
         let rsa = engine.object(KeyAlgorithm::Rsa2048, Attributes::TLS_CLIENT);
         for mechanism in [plain(CKM_RSA_PKCS), pss(CKM_RSA_PKCS_PSS, 48)] {
             assert_eq!(code(Signing::new(&mechanism, &rsa)), CKR_KEY_FUNCTION_NOT_PERMITTED);

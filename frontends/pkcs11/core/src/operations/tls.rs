@@ -57,13 +57,18 @@ impl TlsSigner {
     }
 }
 
-/// Returns the error for a mechanism whose input is a digest.
-pub(crate) fn message_required(key: &KeyInfo) -> Fault {
+/// Returns the error for a mechanism whose input is a digest or an external mu.
+pub(crate) fn message_required(key: &KeyInfo, algorithm: SignAlgorithm) -> Fault {
+    let mechanism = match algorithm {
+        SignAlgorithm::MlDsaMu => "CKM_ML_DSA instead of an external mu",
+        _ => {
+            "a mechanism that hashes, such as CKM_ECDSA_SHA256 or CKM_SHA256_RSA_PKCS_PSS \
+             (OpenSSL's provider does, its engine and GnuTLS do not)"
+        }
+    };
     not_permitted(format!(
         "the key {} signs only TLS handshakes, and an engine must see the whole message: \
-         configure the application to use a mechanism that hashes, such as CKM_ECDSA_SHA256 or \
-         CKM_SHA256_RSA_PKCS_PSS (OpenSSL's provider does, its engine and GnuTLS do not), or use \
-         a key with the attribute sign",
+         configure the application to use {mechanism}, or use a key with the attribute sign",
         key.label
     ))
 }
