@@ -21,6 +21,7 @@ mod cache;
 pub(crate) mod certificate;
 pub(crate) mod content;
 mod handles;
+mod hash_subkey;
 pub(crate) mod key_request;
 pub(crate) mod list;
 pub(crate) mod metadata;
@@ -36,6 +37,7 @@ pub(crate) mod wrap_template;
 
 pub(crate) use cache::ObjectCache;
 pub(crate) use handles::Handles;
+pub(crate) use hash_subkey::HashSubkey;
 
 /// The object behind a handle.
 #[derive(Clone)]
@@ -70,6 +72,7 @@ pub(crate) struct Key {
     pub(crate) usage: Vec<UsageOption>,
     /// The value of a readable ECDH or ML-KEM secret, in the process that derived it.
     pub(crate) value: Option<Zeroizing<Vec<u8>>>,
+    pub(crate) hash_subkey: HashSubkey,
 }
 
 /// An object that exists only in this process.
@@ -192,6 +195,7 @@ impl From<KeyDetails> for Key {
             public,
             usage,
             value: None,
+            hash_subkey: HashSubkey::default(),
         };
         key.with_metadata(&KeyMetadata::default(), &KeyMetadata::default())
     }

@@ -23,7 +23,7 @@ use crate::fault::{Fault, Result};
 use crate::mechanism::parameters::{self, MAX_AAD_LEN};
 use crate::mechanism::table::{self, Capability, invalid_parameter};
 use crate::mechanism::{Mechanism, Parameter};
-use crate::objects::Object;
+use crate::objects::{HashSubkey, Object};
 use crate::random::random;
 use crate::vendor::CKM_CLOUDHSM_AES_GCM;
 
@@ -62,7 +62,7 @@ pub(crate) enum Direction {
 
 enum CipherKey {
     /// An engine key. `modulus_len` is the length of an RSA ciphertext.
-    Remote { id: KeyId, modulus_len: usize },
+    Remote { id: KeyId, modulus_len: usize, hash_subkey: HashSubkey },
     /// A public key, which encrypts locally.
     Public { key: PublicKey, modulus_len: usize },
 }
@@ -435,15 +435,17 @@ impl Cipher {
     }
 
     fn gcm_over_ctr(&self, engine: &impl Engine, gcm: &Gcm, data: &[u8]) -> Result<CipherOutput> {
-        let key = self.key.engine_id()?;
+        let CipherKey::Remote { id: key, ref hash_subkey, .. } = self.key else {
+            return Err(rsa_key_required());
+        };
         // CTR is its own inverse. The direction selects the usage that the key must have.
         let ctr = |counter: &[u8; BLOCK_LEN], data: &[u8], out: &mut Vec<u8>| {
             call_engine(engine, self.direction, key, CipherMechanism::AesCtr, counter, data, out)
                 .map(drop)
         };
         let bytes = match self.direction {
-            Direction::Encrypt => gcm.seal(&ctr, data)?,
-            Direction::Decrypt => gcm.open(&ctr, data)?,
+            Direction::Encrypt => gcm.seal(&ctr, hash_subkey, data)?,
+            Direction::Decrypt => gcm.open(&ctr, hash_subkey, data)?,
         };
         Ok(CipherOutput { bytes, iv: None })
     }
@@ -561,7 +563,7 @@ impl CipherKey {
         }
         let modulus_len =
             signature_len(SignAlgorithm::RsaPkcs1(HashAlgorithm::Sha256), key.info.algorithm);
-        Ok(Self::Remote { id: key.info.id, modulus_len })
+        Ok(Self::Remote { id: key.info.id, modulus_len, hash_subkey: key.hash_subkey.clone() })
     }
 
     fn modulus_len(&self) -> usize {
@@ -573,12 +575,13 @@ impl CipherKey {
     fn engine_id(&self) -> Result<KeyId> {
         match self {
             Self::Remote { id, .. } => Ok(*id),
-            Self::Public { .. } => Err(Fault::new(
-                CKR_KEY_TYPE_INCONSISTENT,
-                "public key encryption requires an RSA key",
-            )),
+            Self::Public { .. } => Err(rsa_key_required()),
         }
     }
+}
+
+fn rsa_key_required() -> Fault {
+    Fault::new(CKR_KEY_TYPE_INCONSISTENT, "public key encryption requires an RSA key")
 }
 
 fn check_type(mechanism: CipherMechanism<'_>, key: KeyAlgorithm) -> Result<()> {

@@ -14,6 +14,7 @@ use zeroize::Zeroizing;
 
 use crate::fault::{Fault, Result};
 use crate::mechanism::parameters::{gcm_iv_len, gcm_tag_len};
+use crate::objects::HashSubkey;
 
 /// Length of the standard IV, in bytes.
 pub(crate) const NONCE_LEN: usize = 12;
@@ -44,8 +45,13 @@ impl Gcm {
     }
 
     /// Returns the ciphertext, followed by the tag.
-    pub(super) fn seal(&self, ctr: &impl Ctr, plaintext: &[u8]) -> Result<WipedVec> {
-        let ghash = ghash(ctr)?;
+    pub(super) fn seal(
+        &self,
+        ctr: &impl Ctr,
+        subkey: &HashSubkey,
+        plaintext: &[u8],
+    ) -> Result<WipedVec> {
+        let ghash = ghash(ctr, subkey)?;
         let mut output = self.gctr(ctr, &ghash, plaintext)?;
         let (mask, ciphertext) = output.split_at(BLOCK_LEN);
         let tag = self.tag(ghash, mask, ciphertext);
@@ -56,14 +62,19 @@ impl Gcm {
     }
 
     /// Returns the plaintext of a ciphertext that is followed by its tag.
-    pub(super) fn open(&self, ctr: &impl Ctr, sealed: &[u8]) -> Result<WipedVec> {
+    pub(super) fn open(
+        &self,
+        ctr: &impl Ctr,
+        subkey: &HashSubkey,
+        sealed: &[u8],
+    ) -> Result<WipedVec> {
         let invalid = || {
             let reason = "AES-GCM authentication failed: wrong key, IV, AAD, tag or ciphertext";
             Fault::new(CKR_ENCRYPTED_DATA_INVALID, reason)
         };
         let length = sealed.len().checked_sub(self.tag_len).ok_or_else(invalid)?;
         let (ciphertext, tag) = sealed.split_at(length);
-        let ghash = ghash(ctr)?;
+        let ghash = ghash(ctr, subkey)?;
         let mut output = self.gctr(ctr, &ghash, ciphertext)?;
         let expected = self.tag(ghash, &output[..BLOCK_LEN], ciphertext);
         verify_slices_are_equal(&expected[..self.tag_len], tag).map_err(|_| invalid())?;
@@ -116,10 +127,13 @@ impl Gcm {
 }
 
 /// Returns GHASH with the key's hash subkey.
-fn ghash(ctr: &impl Ctr) -> Result<GHash> {
-    let mut subkey = WipedVec::default();
-    ctr(&[0; BLOCK_LEN], &[0; BLOCK_LEN], &mut subkey)?;
-    Ok(GHash::new(subkey[..].try_into().map_err(|_| wrong_reply())?))
+fn ghash(ctr: &impl Ctr, subkey: &HashSubkey) -> Result<GHash> {
+    let subkey = subkey.get_or_fetch(|| {
+        let mut block = WipedVec::default();
+        ctr(&[0; BLOCK_LEN], &[0; BLOCK_LEN], &mut block)?;
+        block[..].try_into().map(Zeroizing::new).map_err(|_| wrong_reply())
+    })?;
+    Ok(GHash::new((&*subkey).into()))
 }
 
 /// Hashes two padded strings, followed by their lengths in bits.
@@ -169,19 +183,25 @@ mod tests {
                 continue;
             };
             let ctr = ctr(&test.key);
+            let subkey = HashSubkey::default();
             checked += 1;
             if test.result == TestResult::Invalid {
                 let sealed = [&test.ct[..], &test.tag[..]].concat();
-                assert!(gcm.open(&ctr, &sealed).is_err(), "{}", test.tc_id);
+                assert!(gcm.open(&ctr, &subkey, &sealed).is_err(), "{}", test.tc_id);
                 continue;
             }
             for tag_bits in [96, 128] {
                 let gcm = Gcm::new(&test.nonce, &test.aad, tag_bits).unwrap();
                 let mut sealed = [&test.ct[..], &test.tag[..gcm.tag_len]].concat();
-                assert_eq!(*gcm.seal(&ctr, &test.pt).unwrap(), sealed, "{}", test.tc_id);
-                assert_eq!(gcm.open(&ctr, &sealed).unwrap()[..], test.pt[..], "{}", test.tc_id);
+                assert_eq!(*gcm.seal(&ctr, &subkey, &test.pt).unwrap(), sealed, "{}", test.tc_id);
+                assert_eq!(
+                    gcm.open(&ctr, &subkey, &sealed).unwrap()[..],
+                    test.pt[..],
+                    "{}",
+                    test.tc_id
+                );
                 *sealed.last_mut().unwrap() ^= 1;
-                assert!(gcm.open(&ctr, &sealed).is_err(), "{}", test.tc_id);
+                assert!(gcm.open(&ctr, &subkey, &sealed).is_err(), "{}", test.tc_id);
             }
         }
         assert!(checked >= 300, "{checked}");

@@ -431,6 +431,21 @@ fn gcm_with_a_caller_iv_matches_the_engine_gcm() {
 }
 
 #[test]
+fn gcm_fetches_the_hash_subkey_once_and_asks_for_every_message() {
+    with_engine(|engine| {
+        let key = engine.object(KeyAlgorithm::Aes256, Attributes::ENCRYPT);
+        for (message, requests) in [(&b"first"[..], 2), (b"second", 1), (b"", 1)] {
+            engine.requests.borrow_mut().clear();
+            let encryption = Cipher::with_given_iv(Direction::Encrypt, &gcm(&NONCE), &key).unwrap();
+            let sealed = encryption.end(engine, Some(message)).unwrap().bytes;
+            assert_eq!(engine.requests.borrow().len(), requests);
+            let decryption = cipher(engine, Purpose::Decrypt, &gcm(&NONCE)).unwrap();
+            assert_eq!(run(engine, decryption, &[&sealed]).unwrap(), message);
+        }
+    });
+}
+
+#[test]
 fn a_public_key_encrypts_without_an_engine() {
     let parameter =
         Parameter::Oaep { hash: CKM_SHA256, mask: CKG_MGF1_SHA256, label: b"label".to_vec() };
