@@ -3,7 +3,6 @@
 use std::time::Instant;
 
 use keycore_wire::{Effect, Operation, WipedVec, request_len};
-use zeroize::Zeroizing;
 
 use super::{Client, RetryState};
 use crate::last_seen::Order;
@@ -45,7 +44,7 @@ impl Client {
         &mut self,
         requests: &[&SmallRequest],
         deadline: Instant,
-        on_reply: impl FnMut(usize, Zeroizing<Vec<u8>>),
+        on_reply: impl FnMut(usize, WipedVec),
     ) {
         let info = OperationInfo {
             name: "",

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keycore_wire::{Blame, HelloReply, Ping, Refusal, SessionGrant, StoreHealth, WipedVec};
-use zeroize::Zeroizing;
 
 use super::batch::SmallRequest;
 use crate::connection_error::ConnectionError;
@@ -298,7 +297,7 @@ impl Connection {
         requests: &[&SmallRequest],
         deadline: Instant,
         silence_limit: Duration,
-        mut on_reply: impl FnMut(usize, Zeroizing<Vec<u8>>),
+        mut on_reply: impl FnMut(usize, WipedVec),
     ) -> Result<(), ConnectionError> {
         let first = self.calls + 1;
         let mut pending = 0;
@@ -320,9 +319,9 @@ impl Connection {
                 .checked_add(silence_limit)
                 .map_or(deadline, |limit| limit.min(deadline));
             match self.drive(until)? {
-                Received::Reply(Tag::Call(call), mut body) if call >= first => {
+                Received::Reply(Tag::Call(call), body) if call >= first => {
                     let index = usize::try_from(call - first).unwrap_or(usize::MAX);
-                    on_reply(index, Zeroizing::new(core::mem::take(&mut *body)));
+                    on_reply(index, body);
                     pending -= 1;
                     pinged = false;
                 }

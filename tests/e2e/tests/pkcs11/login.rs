@@ -1,5 +1,6 @@
 //! Sessions and logins of the PKCS#11 library across engine restarts and forks.
 
+use std::collections::HashSet;
 use std::fs;
 use std::io::{self, Read, Write};
 use std::mem::ManuallyDrop;
@@ -96,6 +97,22 @@ fn a_frozen_engine_delays_only_a_few_calls() {
         assert!(slow_calls <= 3 + call / 10, "{slow_calls} of {call} calls waited");
     }
     drop(frozen);
+}
+
+#[test]
+fn long_random_requests_are_complete_and_survive_engine_kills() {
+    let token = Token::start();
+    let library = token.open();
+    let session = library.session();
+    let mut blocks = HashSet::new();
+    for replica in [None, Some(0), Some(1)] {
+        if let Some(replica) = replica {
+            token.restart(replica);
+        }
+        // Two full batches, a shorter one, and a remainder.
+        let random = session.generate_random_vec(2 * 65_536 + 3 * 4096 + 16).unwrap();
+        assert!(random.chunks(16).all(|block| block != [0; 16] && blocks.insert(block.to_vec())));
+    }
 }
 
 #[test]

@@ -5,8 +5,7 @@ use std::time::Instant;
 use cryptoki_sys::{CK_SLOT_ID, CKR_DEVICE_ERROR};
 use keycore_client::Error;
 use keycore_client::blocking::SmallRequest;
-use keycore_wire::{Operation, ReplyError, decode_reply};
-use zeroize::Zeroizing;
+use keycore_wire::{Operation, ReplyError, WipedVec, decode_reply};
 
 use crate::fault::{Fault, Result};
 use crate::module::Module;
@@ -68,13 +67,38 @@ impl Module {
         }
     }
 
+    /// Sends a request `count` times in one batch, and passes each successful reply to `on_reply`.
+    /// The caller must repeat the others with [`Self::call`], which fails over and reports errors.
+    pub(crate) fn call_repeatedly<T: Operation>(
+        &self,
+        slot: CK_SLOT_ID,
+        operation: &T,
+        count: usize,
+        mut on_reply: impl FnMut(T::Reply),
+    ) -> Result<()> {
+        let Some(request) = SmallRequest::of(operation) else { return Ok(()) };
+        let deadline = self.deadline()?;
+        let mut connection = self.connection(slot, deadline)?;
+        let mut is_answered = false;
+        connection.client.call_batch(&vec![&request; count], deadline, |_, body| {
+            is_answered = true;
+            if let Ok(reply) = decode_reply::<T>(&body) {
+                on_reply(reply);
+            }
+        });
+        if is_answered {
+            self.release_connection(slot, connection);
+        }
+        Ok(())
+    }
+
     /// Sends `request` with the queued requests. Returns the body of the reply to `request`.
     fn lead(
         &self,
         slot: CK_SLOT_ID,
         request: &SmallRequest,
         deadline: Instant,
-    ) -> Result<Option<Zeroizing<Vec<u8>>>> {
+    ) -> Result<Option<WipedVec>> {
         let _leader = LeaderGuard { module: self, slot };
         let mut connection = self.connection(slot, deadline)?;
         let batch = self.with(|library| Ok(library.slot(slot)?.batch_queue.take()))?;

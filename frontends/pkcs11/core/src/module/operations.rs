@@ -4,7 +4,7 @@ use cryptoki_sys::{
     CK_FLAGS, CK_OBJECT_HANDLE, CK_SESSION_HANDLE, CK_SLOT_ID, CKF_FIND_OBJECTS, CKG_NO_GENERATE,
     CKR_KEY_HANDLE_INVALID, CKR_OBJECT_HANDLE_INVALID,
 };
-use keycore_wire::{MAX_RANDOM, Random};
+use keycore_wire::{MAX_RANDOM, Random, RandomBytes, WipedVec};
 
 use crate::fault::{Fault, Result};
 use crate::mechanism::{Mechanism, MessageParameter};
@@ -246,17 +246,22 @@ impl Module {
     /// # Errors
     ///
     /// `CKR_DEVICE_ERROR`.
-    pub fn random(&self, session: CK_SESSION_HANDLE, length: usize) -> Result<Vec<u8>> {
+    pub fn random(&self, session: CK_SESSION_HANDLE, length: usize) -> Result<WipedVec> {
         let slot = self.session_slot(session)?;
         if !self.with(|library| Ok(library.slot(slot)?.login.is_logged_in()))? {
-            let mut bytes = vec![0; length];
+            let mut bytes = WipedVec::from(vec![0; length]);
             return fill_random(&mut bytes).map(|()| bytes);
         }
-        let mut bytes = Vec::with_capacity(length);
+        let mut bytes = WipedVec::from(Vec::with_capacity(length));
+        let full_requests = length / usize::from(MAX_RANDOM);
+        if full_requests > 1 {
+            let append = |reply: RandomBytes| bytes.extend_from_slice(&WipedVec::from(reply.bytes));
+            self.call_repeatedly(slot, &Random { length: MAX_RANDOM }, full_requests, append)?;
+        }
         while bytes.len() < length {
             let missing = u16::try_from(length - bytes.len()).unwrap_or(MAX_RANDOM);
             let request = Random { length: missing.min(MAX_RANDOM) };
-            bytes.extend_from_slice(&self.call(slot, &request)?.bytes);
+            bytes.extend_from_slice(&WipedVec::from(self.call(slot, &request)?.bytes));
         }
         Ok(bytes)
     }

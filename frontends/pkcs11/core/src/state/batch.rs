@@ -9,7 +9,7 @@ use std::thread::Thread;
 use std::time::Instant;
 
 use keycore_client::blocking::SmallRequest;
-use zeroize::Zeroizing;
+use keycore_wire::WipedVec;
 
 /// Maximum number of requests in a batch. An engine accepts at least 64 per connection.
 const MAX_BATCH_LEN: usize = 32;
@@ -30,7 +30,7 @@ pub(crate) struct QueuedRequest {
 
 pub(crate) enum Outcome {
     /// The body of the engine's reply.
-    Reply(Zeroizing<Vec<u8>>),
+    Reply(WipedVec),
     /// This thread is now a leader, and sends the next batch.
     Lead,
     /// The batch got no reply, so this thread must send its request itself.

@@ -2,7 +2,6 @@
 
 use cryptoki_sys::{CK_SESSION_HANDLE, CKR_GENERAL_ERROR, CKR_RANDOM_SEED_NOT_SUPPORTED};
 use hsm_pkcs11_core::Fault;
-use zeroize::Zeroizing;
 
 use crate::MODULE;
 use crate::arguments::{Bytes, OutSlice};
@@ -27,7 +26,7 @@ exported! {
         }
         for offset in (0..length).step_by(CHUNK_LEN) {
             let part = CHUNK_LEN.min(length - offset);
-            let random = Zeroizing::new(MODULE.random(session, part)?);
+            let random = MODULE.random(session, part)?;
             if random.len() != part {
                 return Err(Fault::new(CKR_GENERAL_ERROR, "too few random bytes"));
             }
