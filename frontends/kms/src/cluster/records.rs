@@ -69,6 +69,7 @@ type CacheKey = (&'static str, Query);
 enum Query {
     Name(String),
     Group(String),
+    All,
 }
 
 /// The state of the store at the last poll. The cache is consistent with it.
@@ -89,6 +90,13 @@ impl Cluster<'_> {
         self.query(Query::Group(group.to_owned())).await
     }
 
+    /// Returns the records of all groups, as of this request. Reads every object, unless no record
+    /// has changed since the last call.
+    pub(crate) async fn all<R: Record>(self) -> Result<Rc<Records<R>>> {
+        self.refresh().await?;
+        self.query(Query::All).await
+    }
+
     /// Returns up to `limit` records following `after`, and the next cursor if there are more.
     pub(crate) async fn page<R: Record>(
         self,
@@ -97,8 +105,14 @@ impl Cluster<'_> {
         limit: usize,
     ) -> Result<(Vec<Stored<R>>, Option<ObjectId>)> {
         let mut found = Vec::new();
+        // `All` also matches records of other kinds, such as the key of each alias.
+        let objects_per_record = if selector == ObjectFilter::All { 3 } else { 1 };
+        // One further record shows that there are more.
+        let mut batch_len = limit.saturating_add(1).saturating_mul(objects_per_record);
         loop {
-            let page = self.list(selector.clone(), after, MAX_PAGE).await?;
+            let length = batch_len.min(MAX_PAGE.into()) as u16;
+            let page = self.list(selector.clone(), after, length).await?;
+            batch_len = batch_len.saturating_mul(2);
             found.extend(parse_records(&page));
             if found.len() > limit {
                 found.truncate(limit);
@@ -237,6 +251,7 @@ impl Cluster<'_> {
         let (mut selector, mut fallback, is_group) = match &key.1 {
             Query::Name(name) => (R::named(name), R::extended_named(name), false),
             Query::Group(group) => (R::in_group(group), None, true),
+            Query::All => (ObjectFilter::All, None, true),
         };
         let mut found = Records::new();
         let mut after = None;

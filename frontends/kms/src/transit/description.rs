@@ -1,8 +1,10 @@
 //! Operations that describe and list keys, and export public keys.
 
+use std::ops::Bound;
+
 use data_encoding::BASE64;
 use hsm_kms_records::{Alias, KeyRecord, KeyUsage, KmsAction};
-use keycore_wire::{Attribute, KeyAlgorithm, KeyVersion, ObjectFilter};
+use keycore_wire::{Attribute, KeyAlgorithm, KeyVersion};
 use serde_json::{Map, Value, json};
 
 use super::parameters::KeyName;
@@ -102,14 +104,15 @@ pub(super) async fn export_public_key(
 pub(super) async fn list(call: &Call<'_>, mount: &Mount, fields: Fields<'_>) -> Result<Reply> {
     call.authorize(KmsAction::ListAliases)?;
     let after = fields.optional_string("after")?.unwrap_or_default();
-    let (aliases, _) = call.cluster.page::<Alias>(ObjectFilter::All, None, usize::MAX).await?;
-    let names = aliases.iter().map(|alias| alias.record.name.as_str());
-    let names = names.filter_map(|alias| alias.strip_prefix(&mount.alias_prefix));
-    let mut names: Vec<_> = names.filter(|name| !name.contains('/') && *name > after).collect();
-    names.sort_unstable();
-    if let Some(limit @ 1..) = fields.value("limit").and_then(Value::as_u64) {
-        names.truncate(limit as usize);
-    }
+    let limit = match fields.value("limit").and_then(Value::as_u64) {
+        Some(limit @ 1..) => limit as usize,
+        _ => usize::MAX,
+    };
+    let aliases = call.cluster.all::<Alias>().await?;
+    let prefix = &mount.alias_prefix;
+    let following = aliases.range((Bound::Excluded(format!("{prefix}{after}")), Bound::Unbounded));
+    let names = following.map_while(|(alias, _)| alias.strip_prefix(prefix));
+    let names: Vec<_> = names.filter(|name| !name.contains('/')).take(limit).collect();
     match names.is_empty() {
         true => Err(Kind::NotFound.error("There are no keys.")),
         false => Ok(json!({ "keys": names }).into()),

@@ -367,6 +367,23 @@ class Keys(Table):
         kms.EnableKey(KeyId=key)
         self.assertEqual(transit.open(kms.name(key), sealed), b"text")
 
+    def test_pages_are_cached_until_any_gateway_changes_an_alias(self):
+        prefix, key, other = unique(), kms.create(), Kms(Gateway())
+
+        def page(after):
+            path = f"{gateway.url}/v1/transit/keys?limit=2&after={prefix}{after}"
+            names = json.loads(send(path, "LIST", None, TOKEN)[1])["data"]["keys"]
+            return [name.removeprefix(prefix) for name in names]
+
+        for name in ["d", "b", "b/nested", "a", "e", "f"]:
+            other.CreateAlias(AliasName=f"alias/{prefix}{name}", TargetKeyId=key)
+        await_replicas()
+        self.assertEqual([page(""), page("b"), page("c")], [["a", "b"], ["d", "e"], ["d", "e"]])
+        other.CreateAlias(AliasName=f"alias/{prefix}c", TargetKeyId=key)
+        self.assertEqual(page("b"), ["c", "d"])
+        other.DeleteAlias(AliasName=f"alias/{prefix}d")
+        self.assertEqual(page("b"), ["c", "e"])
+
     def test_the_rights_to_a_name_restore_its_deleted_key(self):
         app, same = Transit(gateway, keys="alias/p*"), Kms(gateway, keys="alias/p*")
         sealed, key = app.seal("payments"), key_id("payments")
