@@ -41,7 +41,12 @@ pub(super) fn sign(
         let input = (request.mechanism, request.prehashed, request.data);
         return context.sign_in_device(permission, &key, device, input, audit);
     }
-    if context.must_defer(&key, key.is_slow(), request.data) {
+    let must_defer = if key.is_pair() {
+        context.must_defer(&key, key.is_slow(), request.data)
+    } else {
+        context.must_defer_cipher(&key, request.data)
+    };
+    if must_defer {
         return Ok(OperationOutcome::Deferred(Cost::Signature));
     }
     if context.query.is_dry_run {
@@ -73,9 +78,12 @@ pub(super) fn verify(
         }
         Signer::PublicKey(_) => None,
     };
-    // Verifying with a public key takes as long as signing with P-256, or longer.
-    let is_slow = key.as_ref().is_none_or(|key| key.is_pair());
-    if context.must_defer_public(is_slow, data) {
+    let must_defer = match &key {
+        Some(key) if !key.is_pair() => context.must_defer_cipher(key, data),
+        // Verifying with a public key takes as long as signing with P-256, or longer.
+        _ => context.must_defer_public(true, data),
+    };
+    if must_defer {
         return Ok(OperationOutcome::Deferred(Cost::Signature));
     }
     match (&key, request.signer) {

@@ -165,6 +165,26 @@ fn long_aes_requests_need_a_worker_unless_the_loop_is_idle() {
 }
 
 #[test]
+fn long_macs_need_a_worker_unless_the_loop_is_idle() {
+    let (_world, replica) = World::active();
+    let mut web = replica.client_of("web");
+    let key = web.generate(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k").id;
+    let mechanism = SignMechanism::Hmac(Hash::Sha256);
+    let data = &[1; 4097];
+    let sign = SignData { key, mechanism, prehashed: false, data };
+    let signature = &web.call(&sign).unwrap().bytes;
+    let verify =
+        VerifyData { signer: Signer::Key(key), mechanism, prehashed: false, data, signature };
+    for (load, expected) in [(LoopLoad::Busy, false), (LoopLoad::Idle, true)] {
+        web.loop_load = load;
+        let (signed, inline) = web.call_and_report_inline(&sign);
+        assert_eq!((&signed.unwrap().bytes, inline), (signature, expected));
+        let (verified, inline) = web.call_and_report_inline(&verify);
+        assert_eq!((verified.is_ok(), inline), (true, expected));
+    }
+}
+
+#[test]
 fn long_messages_are_hashed_by_a_worker() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
