@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use data_encoding::BASE64;
+use futures_util::future::join_all;
 use hsm_kms_records::{ExternalKey, KeyEntry, KeyRecord, KeySpec, KeyUsage, KmsAction, Record};
 use keycore_wire::{KeyState, StateChange};
 use serde_json::{Value, json};
@@ -17,6 +18,10 @@ use crate::clock::{DAY_SECS, seconds};
 use crate::cluster::{Cluster, Key, KeyProperties};
 use crate::error::{Kind, Result};
 use crate::fields::{Fields, must_be, unsupported};
+
+/// Number of keys that `ListKeys` looks up at once. An engine accepts at least 64 requests per
+/// connection, and other clients need most of those.
+const MAX_CONCURRENT_LOOKUPS: usize = 8;
 
 pub(super) async fn create(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
     call.authorize(KmsAction::CreateKey)?;
@@ -64,9 +69,13 @@ pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
     let Page { limit, after } = Page::from_fields(fields)?;
     let (records, next) = call.cluster.page(KeyEntry::in_group(""), after, limit).await?;
     let mut entries = Vec::new();
-    for stored in records {
-        let key = call.cluster.key_from_record(Rc::new(stored), true).await?;
-        entries.extend(key.map(|key| json!({ "KeyId": key.id(), "KeyArn": key.arn() })));
+    // A record can outlast its key, so only a lookup shows whether the key exists.
+    for batch in records.chunks(MAX_CONCURRENT_LOOKUPS) {
+        let lookups =
+            batch.iter().map(|stored| call.cluster.key_from_record(Rc::new(stored.clone()), true));
+        for key in join_all(lookups).await {
+            entries.extend(key?.map(|key| json!({ "KeyId": key.id(), "KeyArn": key.arn() })));
+        }
     }
     Ok(Page::reply("Keys", &entries, next))
 }
