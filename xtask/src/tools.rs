@@ -11,6 +11,7 @@ use crate::process::run;
 pub(crate) mod conda;
 pub(crate) mod crates;
 pub(crate) mod debian;
+pub(crate) mod multi_buffer;
 pub(crate) mod npm;
 pub mod pypi;
 

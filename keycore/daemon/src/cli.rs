@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use crate::admin_reset::ResetAdmin;
+use crate::batch_library::{self, LoadError};
 use crate::config::{Config, Snapshot};
 use crate::exit::StartError;
 use crate::heartbeat::SILENT_SUPERVISOR;
@@ -91,6 +92,9 @@ enum Command {
         unconfined: bool,
         directory: PathBuf,
     },
+    /// Load and test the library for batches, for a replica, which starts this process.
+    #[command(hide = true)]
+    TryBatchLibrary,
 }
 
 /// Runs the command to completion. Errors are logged, or printed if logging is not set up yet.
@@ -118,6 +122,7 @@ pub fn run(cli: &Cli) -> ExitCode {
         Command::BackupHelper { unconfined, directory } => {
             backups::helper::run(directory.clone(), *unconfined)
         }
+        Command::TryBatchLibrary => return batch_library::run_trial(),
         Command::ResetAdmin(command) => with_config(&command.config, |loaded| command.run(&loaded)),
         Command::Manual(manual) => return manual.run::<Cli>(),
         Command::Replica { config, index, others_serving } => with_config(config, |loaded| {
@@ -166,6 +171,10 @@ fn run_check(path: &Path, credential_on_stdin: bool) -> Result<(), StartError> {
         for note in old_keys::notes(&config, path) {
             println!("note: {note}");
         }
+        let library = batch_library::load();
+        let level =
+            if library.as_ref().is_err_and(LoadError::is_fault) { "warning" } else { "note" };
+        println!("{level}: {}", batch_library::describe(&library));
     }
     for warning in check::sizing_warnings(&config) {
         println!("warning: {warning}");

@@ -1,9 +1,10 @@
 //! A client connection: its socket, buffers and requests.
 
+use std::cell::RefCell;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use keycore_engine::{Answer, Cost, Engine, LoopLoad, Now, Step};
+use keycore_engine::{Answer, BatchKind, Cost, Engine, LoopLoad, Now, Step};
 use keycore_wire::frame::{FrameError, MAX_HELLO_FRAME};
 use keycore_wire::{Refusal, RefusalCode, Reply};
 use mio::event::Source;
@@ -43,6 +44,9 @@ pub(crate) struct TurnContext<'a> {
     pub(crate) executors: Executors<'a>,
     /// Holds signatures for the event loop, if the process has only one CPU.
     pub(crate) inline: Option<&'a InlineQueue>,
+    /// Collects this round's P-384 signatures, which the event loop computes in batches at its end.
+    /// The round's quotas bound their number, and keep it fair.
+    pub(crate) round_signatures: RefCell<Vec<Task<TimedJob>>>,
     /// Jobs that one connection may have in the pool.
     pub(crate) max_in_flight: usize,
     /// Maximum frame length after the hello, in bytes.
@@ -238,17 +242,17 @@ impl Connection {
     /// Runs a job on the event loop, or passes it on if it is too slow for that or needs a device.
     pub(crate) fn run_inline(&mut self, executors: Executors<'_>, request: u32, job: TimedJob) {
         self.in_flight -= 1;
-        let TimedJob { job, arrived_at, device_time } = job;
+        let TimedJob { job, arrived_at, signing_time } = job;
         let now = executors.clock.now();
         match executors.engine.run_inline(&mut self.session, now, job) {
             Step::Answer(mut answer) => {
                 let end = executors.clock.mono();
-                let started_at = now.mono.saturating_sub(device_time);
+                let started_at = now.mono.saturating_sub(signing_time);
                 RequestTiming::new(arrived_at, started_at, end).write_to(&mut answer, end);
                 self.answer(request, &answer, end);
             }
             Step::Job(job) => {
-                let job = TimedJob { job, arrived_at, device_time };
+                let job = TimedJob { job, arrived_at, signing_time };
                 self.submit(executors, None, request, job, now);
             }
         }
@@ -426,7 +430,19 @@ impl Connection {
             }
             Step::Job(job) => {
                 let job = TimedJob::new(job, self.arrived_at);
-                self.submit(context.executors, context.inline, request, job, now);
+                match job.job.batch_kind() {
+                    Some(BatchKind::P384) => {
+                        context.round_signatures.borrow_mut().push(self.task(request, job));
+                        self.in_flight += 1;
+                    }
+                    // It is too slow for the event loop, also in a batch.
+                    Some(BatchKind::Rsa3072) => {
+                        self.submit(context.executors, None, request, job, now)
+                    }
+                    Some(BatchKind::Rsa2048) | None => {
+                        self.submit(context.executors, context.inline, request, job, now);
+                    }
+                }
             }
         }
         Ok(true)
@@ -445,20 +461,10 @@ impl Connection {
             return self.submit_to_device(executors, request, job, now);
         }
         let needs_catch_up = job.job.needs_catch_up();
-        let heavy = !needs_catch_up && job.job.cost() == Cost::Heavy;
-        let is_short = !needs_catch_up && job.job.cost() == Cost::Signature;
-        let task = Task {
-            connection: self.id,
-            group: self.group(),
-            key: job.job.tls_key(),
-            request,
-            heavy,
-            is_short,
-            job,
-        };
+        let task = self.task(request, job);
         let hanging = executors.pool.refusal(now.mono);
         let is_queued = match inline {
-            Some(inline) if is_short => inline.push(task),
+            Some(inline) if task.is_short => inline.push(task),
             _ if hanging.is_some() => false,
             _ if needs_catch_up => executors.pool.submit_catch_up(task).is_ok(),
             _ if task.job.job.handles_credentials() => {
@@ -475,6 +481,20 @@ impl Connection {
         });
         let answer = executors.engine.refuse(&mut self.session, now, refusal);
         self.answer(request, &answer, now.mono);
+    }
+
+    fn task(&self, request: u32, job: TimedJob) -> Task<TimedJob> {
+        let needs_catch_up = job.job.needs_catch_up();
+        Task {
+            connection: self.id,
+            group: self.group(),
+            key: job.job.tls_key(),
+            batch: job.job.batch_kind(),
+            request,
+            heavy: !needs_catch_up && job.job.cost() == Cost::Heavy,
+            is_short: !needs_catch_up && job.job.cost() == Cost::Signature,
+            job,
+        }
     }
 
     fn submit_to_device(

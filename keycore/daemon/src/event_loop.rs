@@ -6,6 +6,7 @@
 //! stops before draining its socket therefore gets another turn, and a flooding client delays the
 //! others by at most one quota per round (see `quotas`).
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::num::NonZeroUsize;
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keycore_audit::Peer;
-use keycore_engine::{Admission, Engine};
+use keycore_engine::{Admission, Engine, MAX_LANES};
 use keycore_wire::Refusal;
 use mio::event::Event;
 use mio::{Events, Interest, Poll, Token};
@@ -30,7 +31,7 @@ use crate::inline_queue::InlineQueue;
 use crate::listener::{Listener, Listeners};
 use crate::peer::PeerFilter;
 use crate::shutdown::{self, Shutdown};
-use crate::timed_job::{JobOutcome, TimedJob};
+use crate::timed_job::{self, JobOutcome, TimedJob};
 use crate::tls::NetworkIdentity;
 use crate::worker_pool::{Task, WorkerPool};
 
@@ -376,15 +377,23 @@ impl EventLoop {
     /// Has a worker verify and record a device's signature for a client that has disconnected.
     fn audit_abandoned(&self, connection: ConnectionId, request: u32, job: TimedJob) {
         let group = ClientGroup::Disconnected;
-        let task =
-            Task { connection, group, key: None, request, heavy: false, is_short: true, job };
+        let task = Task {
+            connection,
+            group,
+            key: None,
+            batch: None,
+            request,
+            heavy: false,
+            is_short: true,
+            job,
+        };
         if self.pool.submit(task).is_err() {
             tracing::warn!("a device's unused signature was not audited: the queue is full");
         }
     }
 
     /// Gives each connection that was ready when the round began one turn, within the quota of its
-    /// group. Then runs a batch of the inline queue.
+    /// group. Then computes the signatures that are left to the event loop.
     fn serve_round(&mut self) {
         let Self { ready, clients, quotas, .. } = self;
         quotas
@@ -397,6 +406,7 @@ impl EventLoop {
                 clock: self.clock,
             },
             inline: self.inline.as_ref(),
+            round_signatures: RefCell::default(),
             max_in_flight: self.limits.max_in_flight,
             max_frame: self.limits.max_frame,
             draining: self.drain_until.is_some(),
@@ -431,16 +441,24 @@ impl EventLoop {
                 TurnOutcome::Close(reason) => to_close.push((slot, reason)),
             }
         }
-        if let Some(inline) = context.inline {
-            inline.run_batch(self.clock, |task| {
+        let mut run = |mut tasks: Vec<Task<TimedJob>>| {
+            timed_job::sign_batch(&self.engine, self.clock, &mut tasks);
+            for task in tasks {
                 // A slot is not reused before `close` has cancelled its tasks.
                 let slot = task.connection.slot;
-                let Some(client) = self.clients.get_mut(slot) else { return };
+                let Some(client) = self.clients.get_mut(slot) else { continue };
                 client.connection.run_inline(context.executors, task.request, task.job);
                 if !std::mem::replace(&mut client.queued, true) {
                     self.requeue.push(slot);
                 }
-            });
+            }
+        };
+        let mut signatures = context.round_signatures.into_inner().into_iter();
+        while signatures.len() > 0 {
+            run(signatures.by_ref().take(MAX_LANES).collect());
+        }
+        if let Some(inline) = context.inline {
+            inline.run_next(self.clock, run);
         }
         self.ready.extend(self.requeue.drain(..));
         for (slot, reason) in to_close {

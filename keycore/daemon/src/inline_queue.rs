@@ -36,20 +36,23 @@ impl InlineQueue {
         self.0.borrow_mut().remove(connection);
     }
 
-    /// Passes the next tasks to `run`.
+    /// Passes the next tasks to `run`, together if they share a batch.
     ///
-    /// Replies are sent after the batch, which saves the client wake-ups and cache misses. It ends
-    /// after half the time that its first task has waited: a client that is used to quick replies
+    /// Replies are sent after the last task, which saves the client wake-ups and cache misses. That
+    /// is after half the time that the first task has waited: a client that is used to quick replies
     /// would treat a longer silence as a stall, and repeat its requests at another engine.
-    pub(crate) fn run_batch(&self, clock: Clock, mut run: impl FnMut(Task<TimedJob>)) {
+    pub(crate) fn run_next(&self, clock: Clock, mut run: impl FnMut(Vec<Task<TimedJob>>)) {
         let mut deadline: Option<Duration> = None;
-        for _ in 0..MAX_BATCH {
-            let Some(task) = self.0.borrow_mut().pop() else { return };
+        let mut count = 0;
+        while count < MAX_BATCH {
+            let tasks = self.0.borrow_mut().pop_batch(0);
+            let Some(first) = tasks.first() else { return };
             let deadline = *deadline.get_or_insert_with(|| {
                 let now = clock.mono();
-                now + now.saturating_sub(task.job.arrived_at) / 2
+                now + now.saturating_sub(first.job.arrived_at) / 2
             });
-            run(task);
+            count += tasks.len();
+            run(tasks);
             if clock.mono() >= deadline {
                 return;
             }

@@ -33,6 +33,7 @@ mod admin_reset_files;
 mod allowed_clients;
 mod audit_check;
 mod backups;
+mod batch_library;
 mod check;
 mod cli;
 mod client_certificates;

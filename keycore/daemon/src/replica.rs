@@ -27,6 +27,7 @@ use store_files::StoreFiles;
 use crate::allowed_clients::AllowedClients;
 use crate::audit_check;
 use crate::backups::BackupDirectory;
+use crate::batch_library;
 use crate::clock::Clock;
 use crate::config::{Config, SocketAccess, Unseal};
 use crate::devices::{DeviceSet, DeviceWorkers};
@@ -40,7 +41,7 @@ use crate::listener::{self, Listener, Listeners};
 use crate::peer::{self, PeerFilter};
 use crate::sandbox;
 use crate::shutdown::{self, Shutdown};
-use crate::timed_job::{JobOutcome, TimedJob};
+use crate::timed_job::{self, JobOutcome, TimedJob};
 use crate::unseal;
 use crate::unseal_source::UnsealSource;
 use crate::worker_pool::WorkerPool;
@@ -64,6 +65,7 @@ pub(crate) fn run(config: &Config, index: u16, others_serving: bool) -> Result<(
     let has_one_cpu = std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1);
     let mounts = crate::mounts::open();
     let (allowed_clients, client_problems) = AllowedClients::read_or_refuse_all(config);
+    let batch_library = batch_library::load();
     sandbox::confine_files(config, index)?;
     keycore_service::log::start_writer();
     let clock = Clock;
@@ -98,6 +100,15 @@ pub(crate) fn run(config: &Config, index: u16, others_serving: bool) -> Result<(
     let mut engine = opened.map_err(|error| explain_audit_error(config, error))?;
     let devices = Arc::new(DeviceSet::new(config, clock, overflow_uid));
     engine.enable_devices(Arc::clone(&devices) as _);
+    let batch_status = batch_library::describe(&batch_library);
+    match batch_library {
+        Ok(signer) => {
+            tracing::info!("{batch_status}");
+            engine.enable_batches(signer);
+        }
+        Err(reason) if reason.is_fault() => engine.set_warning("batches", Some(batch_status)),
+        Err(_) => tracing::debug!("{batch_status}"),
+    }
     let engine = Arc::new(engine);
 
     let poll = Poll::new().map_err(StartError::system("can't create an event queue"))?;
@@ -386,16 +397,23 @@ fn start_workers(
             tracing::error!("can't wake the event loop: {error}");
         }
     };
+    let sign_batch = {
+        let engine = Arc::clone(engine);
+        move |tasks: &mut [_]| timed_job::sign_batch(&engine, clock, tasks)
+    };
     let engine = Arc::clone(engine);
     let run = move |timed: TimedJob| timed.run(&engine, clock);
     let devices = DeviceWorkers::start(Arc::clone(devices), run.clone(), notify.clone())
         .map_err(StartError::system(context))?;
-    let pool =
-        WorkerPool::start(config.worker_threads, config.max_queue, run.clone(), notify.clone())
-            .and_then(|pool| {
-                pool.with_catch_up_thread(config.max_queue, run.clone(), notify.clone())
-            })
-            .and_then(|pool| pool.with_login_thread(config.max_queue, run, notify))
-            .map_err(StartError::system(context))?;
+    let pool = WorkerPool::with_batches(
+        config.worker_threads,
+        config.max_queue,
+        sign_batch,
+        run.clone(),
+        notify.clone(),
+    )
+    .and_then(|pool| pool.with_catch_up_thread(config.max_queue, run.clone(), notify.clone()))
+    .and_then(|pool| pool.with_login_thread(config.max_queue, run, notify))
+    .map_err(StartError::system(context))?;
     Ok((pool, devices))
 }

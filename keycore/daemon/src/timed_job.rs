@@ -8,14 +8,15 @@ use keycore_link::device::{self, Failure};
 use keycore_wire::Refusal;
 
 use crate::clock::Clock;
+use crate::worker_pool::Task;
 
 /// A job, and when its request arrived.
 pub(crate) struct TimedJob {
     pub(crate) job: Job,
     /// On the monotonic clock.
     pub(crate) arrived_at: Duration,
-    /// How long a device has worked on it, which counts as computing.
-    pub(crate) device_time: Duration,
+    /// How long a device or a batch has worked on it, which counts as computing.
+    pub(crate) signing_time: Duration,
 }
 
 /// The outcome of a job.
@@ -39,7 +40,7 @@ pub(crate) struct TimedResult {
 
 impl TimedJob {
     pub(crate) fn new(job: Job, arrived_at: Duration) -> Self {
-        Self { job, arrived_at, device_time: Duration::ZERO }
+        Self { job, arrived_at, signing_time: Duration::ZERO }
     }
 
     /// Supplies the result that a device has returned after `elapsed`.
@@ -49,22 +50,35 @@ impl TimedJob {
         elapsed: Duration,
     ) {
         self.job.set_device_result(result);
-        self.device_time += elapsed;
+        self.signing_time += elapsed;
     }
 
     /// Runs the job, on a worker.
     pub(crate) fn run(self, engine: &Engine, clock: Clock) -> JobOutcome {
-        let Self { job, arrived_at, device_time } = self;
+        let Self { job, arrived_at, signing_time } = self;
         let now = clock.now();
         match engine.run_or_defer(job, now) {
             ControlFlow::Break(finished) => {
-                let computing = clock.mono().saturating_sub(now.mono) + device_time;
+                let computing = clock.mono().saturating_sub(now.mono) + signing_time;
                 JobOutcome::Finished(TimedResult { finished, arrived_at, computing })
             }
             ControlFlow::Continue(job) => {
-                JobOutcome::Deferred(Self { job, arrived_at, device_time })
+                JobOutcome::Deferred(Self { job, arrived_at, signing_time })
             }
         }
+    }
+}
+
+/// Computes the signatures of a batch. Each of its jobs still has to be run.
+pub(crate) fn sign_batch(engine: &Engine, clock: Clock, tasks: &mut [Task<TimedJob>]) {
+    if tasks.len() < 2 {
+        return;
+    }
+    let started_at = clock.mono();
+    engine.sign_batch(tasks.iter_mut().map(|task| &mut task.job.job));
+    let share = clock.mono().saturating_sub(started_at) / tasks.len() as u32;
+    for task in tasks {
+        task.job.signing_time += share;
     }
 }
 

@@ -18,6 +18,7 @@ use std::num::NonZeroUsize;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Barrier, Condvar, Mutex, PoisonError};
 
+use keycore_engine::BatchKind;
 use keycore_sync::lock;
 use keycore_wire::SpkiSha256;
 
@@ -46,6 +47,8 @@ pub(crate) struct Task<J> {
     pub(crate) group: ClientGroup,
     /// The key of a handshake. All sites of a proxy are one group, so their keys take turns too.
     pub(crate) key: Option<SpkiSha256>,
+    /// Set for a signature that can be computed together with others of this kind.
+    pub(crate) batch: Option<BatchKind>,
     /// The id of its request on that connection.
     pub(crate) request: u32,
     /// Whether it takes tens of milliseconds or more: a password hash, a key generation.
@@ -126,13 +129,26 @@ impl<J: Send + 'static, R: Send + 'static> WorkerPool<J, R> {
         Run: Fn(J) -> R + Send + Sync + 'static,
         Notify: Fn() + Send + Sync + 'static,
     {
-        Self::start_as(ThreadKind::Worker, threads, capacity, run, notify)
+        Self::with_batches(threads, capacity, |_| {}, run, notify)
+    }
+
+    /// Like [`Self::start`]. A worker passes the tasks that it takes together to `sign_batch`,
+    /// before it runs each of them.
+    pub(crate) fn with_batches(
+        threads: NonZeroUsize,
+        capacity: NonZeroUsize,
+        sign_batch: impl Fn(&mut [Task<J>]) + Send + Sync + 'static,
+        run: impl Fn(J) -> R + Send + Sync + 'static,
+        notify: impl Fn() + Send + Sync + 'static,
+    ) -> io::Result<Self> {
+        Self::start_as(ThreadKind::Worker, threads, capacity, sign_batch, run, notify)
     }
 
     fn start_as(
         kind: ThreadKind,
         threads: NonZeroUsize,
         capacity: NonZeroUsize,
+        sign_batch: impl Fn(&mut [Task<J>]) + Send + Sync + 'static,
         run: impl Fn(J) -> R + Send + Sync + 'static,
         notify: impl Fn() + Send + Sync + 'static,
     ) -> io::Result<Self> {
@@ -151,13 +167,11 @@ impl<J: Send + 'static, R: Send + 'static> WorkerPool<J, R> {
                 results: Mutex::new(Results { completed: Vec::new(), announced: false }),
             }),
         };
-        let run = Arc::new(run);
-        let notify = Arc::new(notify);
+        let callbacks = Arc::new((sign_batch, run, notify));
         let ready = Arc::new(Barrier::new(threads.get() + 1));
         for number in 0..threads.get() {
             let shared = Arc::clone(&pool.shared);
-            let run = Arc::clone(&run);
-            let notify = Arc::clone(&notify);
+            let callbacks = Arc::clone(&callbacks);
             let ready = Arc::clone(&ready);
             let name = match kind {
                 ThreadKind::Worker => format!("worker-{number}"),
@@ -173,7 +187,8 @@ impl<J: Send + 'static, R: Send + 'static> WorkerPool<J, R> {
                     Progress::add_current_thread(&shared.progress);
                 }
                 ready.wait();
-                shared.work(&*run, &*notify);
+                let (sign_batch, run, notify) = &*callbacks;
+                shared.work(sign_batch, run, notify);
             })?;
         }
         // The replica confines itself next, and no thread can change its priority after that.
@@ -188,7 +203,8 @@ impl<J: Send + 'static, R: Send + 'static> WorkerPool<J, R> {
         run: impl Fn(J) -> R + Send + Sync + 'static,
         notify: impl Fn() + Send + Sync + 'static,
     ) -> io::Result<Self> {
-        let pool = Self::start_as(ThreadKind::CatchUp, NonZeroUsize::MIN, capacity, run, notify)?;
+        let pool =
+            Self::start_as(ThreadKind::CatchUp, NonZeroUsize::MIN, capacity, |_| {}, run, notify)?;
         self.catch_up = Some(Box::new(pool));
         Ok(self)
     }
@@ -262,31 +278,46 @@ impl<J, R> Drop for WorkerPool<J, R> {
     }
 }
 
+impl<J> Queue<J> {
+    fn pop_batch(&mut self) -> Vec<Task<J>> {
+        self.waiting.pop_batch(self.idle)
+    }
+}
+
 impl<J, R> Shared<J, R> {
-    fn work(&self, run: &impl Fn(J) -> R, notify: &impl Fn()) {
-        let mut next = self.next();
-        while let Some(Task { connection, group, request, heavy, is_short, job, .. }) = next {
+    fn work(
+        &self,
+        sign_batch: &impl Fn(&mut [Task<J>]),
+        run: &impl Fn(J) -> R,
+        notify: &impl Fn(),
+    ) {
+        let mut tasks = self.next();
+        while let Some(&Task { group, heavy, is_short, .. }) = tasks.first() {
             // The engine detects a panic through its poisoned locks. The worker shares no state
-            // with the job.
-            let result =
-                catch_unwind(AssertUnwindSafe(|| run(job))).map_err(|_logged_by_the_hook| Panicked);
-            let mut results = lock(&self.results);
-            results.completed.push(Completed { connection, request, result });
-            let completed_count = results.completed.len();
-            drop(results);
-            let (next_task, waiting) = self.finish_job(group, heavy);
-            let is_batching = is_short
-                && next_task.as_ref().is_some_and(|task| task.is_short)
+            // with the jobs, which sign for themselves if their batch has not.
+            let _logged_by_the_hook = catch_unwind(AssertUnwindSafe(|| sign_batch(&mut tasks)));
+            let mut completed_count = 0;
+            for Task { connection, request, job, .. } in tasks {
+                let result = catch_unwind(AssertUnwindSafe(|| run(job)))
+                    .map_err(|_logged_by_the_hook| Panicked);
+                let mut results = lock(&self.results);
+                results.completed.push(Completed { connection, request, result });
+                completed_count = results.completed.len();
+            }
+            let (next_tasks, waiting) = self.finish_job(group, heavy);
+            let delays_replies = is_short
+                && next_tasks.first().is_some_and(|task| task.is_short)
                 && completed_count < waiting.min(MAX_BATCH);
-            if !is_batching {
+            if !delays_replies {
                 self.announce(notify);
             }
-            next = next_task.or_else(|| self.next());
+            tasks = if next_tasks.is_empty() { self.next() } else { next_tasks };
         }
     }
 
-    /// Records the end of a job. Returns the next job, if any, and the light jobs left of `group`.
-    fn finish_job(&self, group: ClientGroup, heavy: bool) -> (Option<Task<J>>, usize) {
+    /// Records the end of a job. Returns the next jobs, and the number of light jobs left of
+    /// `group`.
+    fn finish_job(&self, group: ClientGroup, heavy: bool) -> (Vec<Task<J>>, usize) {
         let mut queue = lock(&self.queue);
         queue.waiting.on_finished(heavy);
         if heavy {
@@ -294,9 +325,9 @@ impl<J, R> Shared<J, R> {
             self.work.notify_one();
         }
         if queue.closed {
-            return (None, 0);
+            return (Vec::new(), 0);
         }
-        (queue.waiting.pop(), queue.waiting.light_len(group))
+        (queue.pop_batch(), queue.waiting.light_len(group))
     }
 
     /// Wakes the event loop, unless there are no results or it was already notified.
@@ -310,15 +341,16 @@ impl<J, R> Shared<J, R> {
         notify();
     }
 
-    /// Waits for a job; `None` once the pool is dropped.
-    fn next(&self) -> Option<Task<J>> {
+    /// Waits for a job, or a batch of them. Returns none once the pool is dropped.
+    fn next(&self) -> Vec<Task<J>> {
         let mut queue = lock(&self.queue);
         loop {
             if queue.closed {
-                return None;
+                return Vec::new();
             }
-            if let Some(task) = queue.waiting.pop() {
-                return Some(task);
+            let tasks = queue.pop_batch();
+            if !tasks.is_empty() {
+                return tasks;
             }
             queue.idle += 1;
             queue = self.work.wait(queue).unwrap_or_else(PoisonError::into_inner);

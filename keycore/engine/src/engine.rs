@@ -117,6 +117,10 @@ impl Engine {
             connection.session = connection.session.map(Session::into_idle_expired);
         }
         let caller = Caller { seen, ..connection.caller() };
+        let tls_key = match &request {
+            Request::TlsSign(sign) | Request::TlsSignTimed(TlsSignTimed(sign)) => Some(sign.key),
+            _ => None,
+        };
         match pipeline::serve(
             self,
             &request,
@@ -142,14 +146,12 @@ impl Engine {
                 // A change may block on the network or on another replica's lock, so it must not
                 // occupy the last worker, which signatures need.
                 let cost = if cost == Cost::Change { Cost::Heavy } else { cost };
-                let tls_key = match &request {
-                    Request::TlsSign(sign) | Request::TlsSignTimed(TlsSignTimed(sign)) => {
-                        Some(sign.key)
-                    }
-                    _ => None,
-                };
                 let refresh = self.is_behind(seen).then(|| self.refreshes.next());
                 Step::Job(Job { tls_key, refresh, ..Job::new(body, caller, cost) })
+            }
+            PipelineOutcome::DeferredToBatch(request) => {
+                let job = Job::new(body, caller, Cost::Signature);
+                Step::Job(Job { tls_key, batch: Some(request), ..job })
             }
             PipelineOutcome::DeferredToDevice(route) => {
                 Step::Job(Job::new(body, caller, Cost::Signature).with_device(route))
@@ -186,8 +188,8 @@ impl Engine {
     }
 
     /// Runs a job on the event loop, if [`Self::begin`] would answer its request with
-    /// [`LoopLoad::Idle`], or if it only has to verify a device's signature cheaply. Otherwise
-    /// returns the job.
+    /// [`LoopLoad::Idle`], if a batch has computed its signature, or if it only has to verify a
+    /// device's signature cheaply. Otherwise returns the job.
     pub fn run_inline(&self, connection: &mut Connection, now: Now, job: Job) -> Step {
         let executor = Executor::EventLoop(&mut connection.throttle, LoopLoad::Idle);
         match self.serve_job(&job, now, executor) {
@@ -243,7 +245,7 @@ impl Engine {
         executor: Executor<'_>,
     ) -> Result<PipelineOutcome, Refusal> {
         let request = Request::decode(&job.body)?;
-        Ok(pipeline::serve(self, &request, &job.caller, job.device_reply.as_deref(), now, executor))
+        Ok(pipeline::serve(self, &request, &job.caller, Some(job), now, executor))
     }
 
     /// Updates the connection after a job, and returns the answer.

@@ -100,6 +100,7 @@ pub use cluster::old_keys::OldCaMonitor;
 pub use error::{FollowError, LeftBehind, OpenError, RolledBack, UnsealError};
 pub use keycore_audit::{Peer, network_of};
 pub use keycore_backup::{BackupError, IdentityType, Recipient as BackupRecipient};
+pub use keycore_evp::{BatchKind, BatchUnavailable, MAX_LANES};
 pub use options::backup_plan::{BackupFile, BackupPlan, BackupStorage};
 pub use options::devices::Devices;
 pub use options::{Now, Options, PasswordCost};
@@ -108,6 +109,7 @@ pub use session::job::{
     Answer, Cost, DeviceRoute, DeviceSignRequest, Finished, Job, LoopLoad, Step,
 };
 pub use state::Engine;
+pub use state::batches::BatchSigner;
 pub use state::checkpoints::{CheckpointError, LifecycleEvent};
 pub use state::identity::{ClusterIdentity, IdentityFailed};
 pub use state::preflight::{ExpectedLog, preflight};

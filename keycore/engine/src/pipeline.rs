@@ -37,7 +37,7 @@ pub(crate) use crate::pipeline::record::throttled_detail;
 use crate::policy::{self, Permission, Requester};
 use crate::quorum;
 use crate::self_test;
-use crate::session::job::{Cost, DeviceReply, DeviceRoute, Finished, LoopLoad};
+use crate::session::job::{BatchRequest, Cost, DeviceReply, DeviceRoute, Finished, Job, LoopLoad};
 use crate::session::refusal_throttle::ConnectionThrottle;
 use crate::session::{Caller, Session, SessionChange};
 use crate::state::{Engine, checkpoints};
@@ -61,17 +61,19 @@ pub(crate) enum PipelineOutcome {
     Finished(Finished),
     /// Nothing was done yet. A worker has to serve the request again.
     Deferred(Cost),
+    /// The request has to be served again, and a batch may compute its signature before.
+    DeferredToBatch(Box<BatchRequest>),
     /// The request has to be served again: with this device's signature, or on its management
     /// thread.
     DeferredToDevice(DeviceRoute),
 }
 
-/// Serves one request.
+/// Serves one request. `job` is set if it was deferred before.
 pub(crate) fn serve(
     engine: &Engine,
     request: &Request<'_>,
     caller: &Caller,
-    device_reply: Option<&DeviceReply>,
+    job: Option<&Job>,
     now: Now,
     executor: Executor<'_>,
 ) -> PipelineOutcome {
@@ -79,11 +81,11 @@ pub(crate) fn serve(
         // Asking for timings does not affect permissions, approvals or the audit log.
         Request::TlsSignTimed(TlsSignTimed(sign)) => {
             let sign = Request::TlsSign(*sign);
-            let mut served = serve_untimed(engine, &sign, caller, device_reply, now, executor);
+            let mut served = serve_untimed(engine, &sign, caller, job, now, executor);
             served.add_timing_fields();
             served
         }
-        _ => serve_untimed(engine, request, caller, device_reply, now, executor),
+        _ => serve_untimed(engine, request, caller, job, now, executor),
     }
 }
 
@@ -92,13 +94,13 @@ fn serve_untimed(
     engine: &Engine,
     request: &Request<'_>,
     caller: &Caller,
-    device_reply: Option<&DeviceReply>,
+    job: Option<&Job>,
     now: Now,
     mut executor: Executor<'_>,
 ) -> PipelineOutcome {
     let mut audit = AuditData::default();
     let mut attempt =
-        || authorize_and_execute(engine, request, caller, device_reply, now, &executor, &mut audit);
+        || authorize_and_execute(engine, request, caller, job, now, &executor, &mut audit);
     let mut result = attempt();
     if let (Err(denial), Executor::Worker | Executor::Device) = (&result, &executor)
         && may_be_due_to_lag(engine, request, denial)
@@ -107,6 +109,9 @@ fn serve_untimed(
     }
     let result = match result {
         Ok(OperationOutcome::Deferred(cost)) => return PipelineOutcome::Deferred(cost),
+        Ok(OperationOutcome::DeferredToBatch(request)) => {
+            return PipelineOutcome::DeferredToBatch(request);
+        }
         Ok(OperationOutcome::DeferredToDevice(route)) => {
             return PipelineOutcome::DeferredToDevice(route);
         }
@@ -184,7 +189,7 @@ fn authorize_and_execute(
     engine: &Engine,
     request: &Request<'_>,
     caller: &Caller,
-    device_reply: Option<&DeviceReply>,
+    job: Option<&Job>,
     now: Now,
     executor: &Executor<'_>,
     audit: &mut AuditData,
@@ -245,7 +250,9 @@ fn authorize_and_execute(
     }
     // Record a change before making it, so that the log has it even if this process is killed.
     record::record_intent(engine, request, caller, now, executor, &permission, audit)?;
-    let context = Context { engine, caller, device_reply, now, executor, query: &query };
+    let device_reply = job.and_then(|job| job.device_reply.as_deref());
+    let batch = job.and_then(|job| job.batch.as_deref());
+    let context = Context { engine, caller, device_reply, batch, now, executor, query: &query };
     let executed = execute(&context, &permission, action, request, audit);
     if let Some(approvers) = query.approved.take() {
         let separator = if audit.note.is_empty() { "" } else { "; " };
@@ -260,6 +267,8 @@ struct Context<'a> {
     caller: &'a Caller,
     /// Set if the request was deferred for a device's signature, and the device has answered.
     device_reply: Option<&'a DeviceReply>,
+    /// Set if the request was deferred for a batch.
+    batch: Option<&'a BatchRequest>,
     now: Now,
     executor: &'a Executor<'a>,
     /// Used to look up a key's approvals, which is possible only once the key is found.
@@ -271,6 +280,7 @@ struct Context<'a> {
 enum OperationOutcome {
     Replied(Reply, SessionChange),
     Deferred(Cost),
+    DeferredToBatch(Box<BatchRequest>),
     DeferredToDevice(DeviceRoute),
 }
 
@@ -761,6 +771,7 @@ fn dry_run(
         engine,
         caller,
         device_reply: None,
+        batch: None,
         now,
         executor: &Executor::Worker,
         query: &query,

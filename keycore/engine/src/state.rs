@@ -3,6 +3,7 @@
 
 mod admission;
 pub(crate) mod backups;
+pub(crate) mod batches;
 pub(crate) mod checkpoints;
 pub(crate) mod contact;
 pub(crate) mod devices;
@@ -107,6 +108,7 @@ pub struct Engine {
     /// The current warnings, by topic.
     warnings: Mutex<BTreeMap<&'static str, String>>,
     pub(crate) devices: Arc<dyn Devices>,
+    batch_signer: Option<batches::BatchSigner>,
     /// The cluster's certificate and key for the network; `None` until a certificate is set.
     pub(crate) identity: RwLock<Option<Arc<ClusterIdentity>>>,
     pub(crate) login_throttle: LoginThrottle,
@@ -188,6 +190,7 @@ impl Engine {
             checkpoints: CheckpointState::default(),
             backups: Backups::default(),
             warnings: Mutex::default(),
+            batch_signer: None,
             devices: Arc::new(NoDevices),
             identity: RwLock::default(),
             login_throttle: LoginThrottle::default(),

@@ -43,8 +43,17 @@ pub fn rsa_verify(
     digest: &[u8],
     signature: &[u8],
 ) -> Result<(), Failed> {
+    verify_with(&Key::parse(spki, sys::EVP_parse_public_key)?, algorithm, digest, signature)
+}
+
+/// Like [`rsa_verify`], with a parsed key.
+pub(crate) fn verify_with(
+    key: &Key,
+    algorithm: SignAlgorithm,
+    digest: &[u8],
+    signature: &[u8],
+) -> Result<(), Failed> {
     let [hash, mgf1] = hash_functions(algorithm, digest)?;
-    let key = Key::parse(spki, sys::EVP_parse_public_key)?;
     let rsa = key.rsa()?;
     let digest_len = digest.len();
     let digest = digest.as_ptr();

@@ -149,6 +149,17 @@ pub fn ecdsa_to_fixed(signature: &[u8], length: usize) -> Result<Vec<u8>, NotDer
     Ok(fixed)
 }
 
+/// The inverse of [`ecdsa_to_fixed`]. Returns `None` if r or s is zero.
+pub fn ecdsa_from_fixed(fixed: &[u8]) -> Option<Vec<u8>> {
+    let integer = |bytes: &[u8]| {
+        let digits = &bytes[bytes.iter().position(|byte| *byte != 0)?..];
+        let sign: &[u8] = if digits[0] < 0x80 { &[] } else { &[0] };
+        Some(element(INTEGER, &[sign, digits]))
+    };
+    let (r, s) = fixed.split_at(fixed.len() / 2);
+    Some(element(SEQUENCE, &[&integer(r)?, &integer(s)?]))
+}
+
 /// A SubjectPublicKeyInfo (RFC 5280, section 4.1.2.7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PublicKeyInfo<'a> {

@@ -30,7 +30,6 @@ mod kms_device;
 mod kms_mock;
 mod load;
 mod machine;
-pub mod memory;
 pub mod needle;
 mod nginx;
 mod node;
@@ -51,7 +50,7 @@ pub use certificate::{ExternalKey, expired_certificate, self_signed, self_signed
 pub use front::ProxyProcess;
 pub use hsm_hosts::{
     CommandOutput, OpensslAuthority, Orphan, PostgresServer, Program, address, binaries, binary,
-    namespaces, run, sample_or_full, tool, wait, write_private,
+    memory, namespaces, run, sample_or_full, tool, wait, write_private,
 };
 pub use key_inventory::KeyInventory;
 pub use kms_device::KmsDevice;

@@ -42,6 +42,7 @@ pub mod fake_engine;
 mod file;
 mod host;
 mod machine;
+pub mod memory;
 pub mod namespaces;
 mod network;
 mod openssl_authority;

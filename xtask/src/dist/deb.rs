@@ -66,6 +66,7 @@ fn control(contents: &Contents, package: &Package, kibibytes: u64) -> Result<Str
         depends += ", passwd | systemd";
     }
     let description = format!("{}\n{}", package.summary, package.description);
+    let suggests: Vec<_> = package.suggests.iter().map(|(name, _)| *name).collect();
     let fields = [
         ("Package", package.name),
         ("Version", &contents.revision.version),
@@ -74,6 +75,7 @@ fn control(contents: &Contents, package: &Package, kibibytes: u64) -> Result<Str
         ("Installed-Size", &kibibytes.to_string()),
         ("Depends", &depends),
         ("Recommends", &package.recommends.join(", ")),
+        ("Suggests", &suggests.join(" | ")),
         ("Section", if package.name.starts_with("lib") { "libs" } else { "net" }),
         ("Priority", "optional"),
         ("Description", &description.replace('\n', "\n ")),

@@ -24,6 +24,8 @@ pub(super) struct Package {
     pub(super) configuration: &'static [&'static str],
     pub(super) samples: &'static [&'static str],
     pub(super) recommends: &'static [&'static str],
+    /// Shared libraries that it uses if they are installed: Debian's package, and the file name.
+    pub(super) suggests: &'static [(&'static str, &'static str)],
 }
 
 pub(super) const ALL: &[Package] = &[
@@ -49,6 +51,7 @@ pub(super) const ALL: &[Package] = &[
             "docs/prometheus/dashboard.json",
         ],
         recommends: &["hsm-engine", "hsm-tools", "ca-certificates", "logrotate"],
+        suggests: &[],
     },
     Package {
         name: "hsm-engine",
@@ -70,6 +73,10 @@ pub(super) const ALL: &[Package] = &[
             "keycore/device-link/device.sample.toml",
         ],
         recommends: &["hsm-tools"],
+        suggests: &[
+            ("libcrypto-mb11", "libcrypto_mb.so.11"),
+            ("libcrypto-mb12", "libcrypto_mb.so.12"),
+        ],
     },
     Package {
         name: "hsm-tools",
@@ -81,6 +88,7 @@ pub(super) const ALL: &[Package] = &[
         configuration: &[],
         samples: &[],
         recommends: &[],
+        suggests: &[],
     },
     Package {
         name: "libhsm-pkcs11",
@@ -92,6 +100,7 @@ pub(super) const ALL: &[Package] = &[
         configuration: &["hsm"],
         samples: &["deploy/packaging/libhsm-pkcs11/pkcs11.toml"],
         recommends: &["hsm-tools"],
+        suggests: &[],
     },
     Package {
         name: "hsm-kms",
@@ -103,6 +112,7 @@ pub(super) const ALL: &[Package] = &[
         configuration: &["hsm-kms"],
         samples: &["frontends/kms/hsm-kms.sample.toml", "docs/prometheus/alerts.yml"],
         recommends: &["hsm-tools"],
+        suggests: &[],
     },
     Package {
         name: "hsm-gateway",
@@ -114,6 +124,7 @@ pub(super) const ALL: &[Package] = &[
         configuration: &[],
         samples: &["gateway/hsm-gateway.sample.toml"],
         recommends: &[],
+        suggests: &[],
     },
 ];
 

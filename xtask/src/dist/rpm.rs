@@ -61,6 +61,7 @@ fn spec(revision: &Revision, package: &Package, root: &Path) -> Result<String, E
         "Group: Productivity/Security".to_owned(),
     ];
     lines.extend(package.recommends.iter().map(|other| format!("Recommends: {other}")));
+    lines.extend(package.suggests.iter().map(|(_, file)| format!("Suggests: {file}()(64bit)")));
     let mut scripts = Vec::new();
     if !package.units.is_empty() {
         lines.push("Requires(post): coreutils, /usr/sbin/useradd".to_owned());

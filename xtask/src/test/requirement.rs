@@ -7,7 +7,7 @@ use hsm_hosts::tool::find;
 
 use crate::cargo::Workspace;
 use crate::error::Error;
-use crate::tools::{self, conda, crates, debian, npm, pypi};
+use crate::tools::{self, conda, crates, debian, multi_buffer, npm, pypi};
 
 /// Something that a test needs and a machine may lack.
 #[derive(Debug, PartialEq)]
@@ -33,6 +33,8 @@ enum Kind {
     Pypi,
     /// The Python environment `target/pypi-kms`.
     KmsClients,
+    /// A processor with AVX-512 IFMA, and Intel's multi-buffer library in `target/multi-buffer`.
+    MultiBuffer,
     /// Packages of conda-forge with their versions, in `target/NAME`.
     Conda(&'static [(&'static str, &'static str)]),
     /// Packages of Debian and Ubuntu, unpacked in `target/NAME`.
@@ -62,6 +64,7 @@ static SECOND_TIER: &[Requirement] = &[
     Requirement { name: "user-namespaces", kind: Kind::UserNamespaces },
     Requirement { name: "ptrace", kind: Kind::Ptrace },
     Requirement { name: "pypi", kind: Kind::Pypi },
+    Requirement { name: "multi-buffer", kind: Kind::MultiBuffer },
     Requirement { name: "kms-clients", kind: Kind::KmsClients },
     Requirement {
         name: "kubernetes",
@@ -171,6 +174,7 @@ static SECOND_TIER: &[Requirement] = &[
         &["lexicon", "python3-dnspython"],
         &["lexicon", "/usr/lib/python3/dist-packages/dns/update.py"],
     ),
+    programs("libssl", &["libssl-dev"], &["libcrypto.so"]),
     programs("logrotate", &["logrotate"], &["logrotate"]),
     programs(
         "mosquitto",
@@ -330,6 +334,7 @@ impl Requirement {
             }
             Kind::Pypi => pypi::is_installed(workspace.target()),
             Kind::KmsClients => pypi::kms::is_installed(workspace.target()),
+            Kind::MultiBuffer => multi_buffer::is_usable(workspace.target()),
             Kind::Conda(packages) => conda::is_installed(workspace.target(), self.name, packages),
             Kind::Unpacked(packages) => {
                 debian::is_unpacked(workspace.target(), self.name, packages)
@@ -355,6 +360,7 @@ impl Requirement {
         match self.kind {
             Kind::Privileged | Kind::Namespaces | Kind::UserNamespaces => true,
             Kind::Pypi => pypi::python().is_none(),
+            Kind::MultiBuffer => !multi_buffer::is_supported(),
             Kind::Conda(_) => !conda::is_available(),
             _ => false,
         }
@@ -369,6 +375,7 @@ impl Requirement {
             }
             Kind::Pypi => "needs Python 3.12 or later with venv, and access to PyPI".into(),
             Kind::KmsClients => "needs Python 3.11 or later with venv, and access to PyPI".into(),
+            Kind::MultiBuffer => "needs a processor with AVX-512 IFMA, and root on Debian".into(),
             Kind::Conda(_) => "needs micromamba, and access to conda-forge".into(),
             Kind::Unpacked(_) => "needs root on Debian or Ubuntu".into(),
             Kind::Npm(_) => "needs Node.js 26 or later, and access to the npm registry".into(),
@@ -418,6 +425,9 @@ pub(super) fn install(needs: &[&Requirement], workspace: &Workspace) {
         match need.kind {
             Kind::Pypi => report(pypi::ensure_installed(workspace.target())),
             Kind::KmsClients => report(pypi::kms::programs(workspace.target()).map(drop)),
+            Kind::MultiBuffer if multi_buffer::is_supported() && tools::may_install() => {
+                report(multi_buffer::unpack(workspace.target()));
+            }
             Kind::Conda(packages) if conda::is_available() => {
                 report(conda::install(workspace.target(), need.name, packages));
             }

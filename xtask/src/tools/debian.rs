@@ -19,6 +19,16 @@ pub(crate) fn is_unpacked(target: &Path, name: &str, packages: &[&str]) -> bool 
 
 /// Creates the directory, or replaces it. Downloads no dependencies. Needs root.
 pub(crate) fn unpack(target: &Path, name: &str, packages: &[&str]) -> Result<(), Error> {
+    unpack_with_options(target, name, packages, &[])
+}
+
+/// Like [`unpack`], with further options for apt.
+pub(super) fn unpack_with_options(
+    target: &Path,
+    name: &str,
+    packages: &[&str],
+    options: &[String],
+) -> Result<(), Error> {
     let root = target.join(name);
     println!("xtask: unpacking {name} in {}", root.display());
     if root.exists() {
@@ -26,10 +36,12 @@ pub(crate) fn unpack(target: &Path, name: &str, packages: &[&str]) -> Result<(),
     }
     // Tests expect this directory in every environment.
     fs::create_dir_all(root.join("bin")).map_err(Error::file(&root))?;
-    run(super::apt_get(&["update", "-qq"]), "apt-get update")?;
+    let mut update = super::apt_get(&["update", "-qq"]);
+    update.args(options);
+    run(update, "apt-get update")?;
     let downloads = tempfile::tempdir()?;
     let mut download = super::apt_get(&["download", "-qq", "--option=APT::Sandbox::User=root"]);
-    download.current_dir(&downloads).args(packages);
+    download.current_dir(&downloads).args(options).args(packages);
     run(download, "apt-get download")?;
     for file in fs::read_dir(&downloads)? {
         let mut extract = Command::new("dpkg-deb");

@@ -81,8 +81,16 @@ impl DeviceWorkers {
             return Err(Refusal::device_unavailable(name, NOT_CONFIGURED));
         };
         let Some(&DeviceSignRequest { key, is_repeat, .. }) = signature.as_deref() else {
-            let task =
-                Task { connection, group, key: None, request, heavy: true, is_short: false, job };
+            let task = Task {
+                connection,
+                group,
+                key: None,
+                batch: None,
+                request,
+                heavy: true,
+                is_short: false,
+                job,
+            };
             return management.submit(task).map_err(|_| {
                 Refusal::device_unavailable(&device.name, "it is busy: too many keys are requested")
             });

@@ -3,6 +3,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
 
+use keycore_engine::BatchKind;
 use keycore_wire::SpkiSha256;
 
 use super::Task;
@@ -30,12 +31,14 @@ pub(super) trait TaskQueue<J>: Default {
     fn len(&self) -> usize;
     fn push(&mut self, task: Task<J>);
     fn pop(&mut self) -> Option<Task<J>>;
+    /// Like `pop`, but passes over the lanes whose next task is of another kind.
+    fn pop_for_batch(&mut self, kind: BatchKind) -> Option<Task<J>>;
     /// Removes all tasks of one connection, from any group: its user may have changed in between.
     fn remove(&mut self, connection: ConnectionId) -> Vec<Task<J>>;
 }
 
 /// The property by which a [`RoundRobin`] separates tasks.
-trait Lane: Copy + Eq + Hash {
+pub(super) trait Lane: Copy + Eq + Hash {
     fn from_task<J>(task: &Task<J>) -> Self;
 }
 
@@ -43,6 +46,29 @@ impl<J> FairQueue<J> {
     /// Number of waiting tasks of one group.
     pub(super) fn group_len(&self, group: ClientGroup) -> usize {
         self.lanes.get(&group).map_or(0, TaskQueue::len)
+    }
+}
+
+impl<L: Lane, Q> RoundRobin<L, Q> {
+    /// Returns the task of the first lane for which `pop` has one. That lane has had its turn.
+    fn pop_first<J>(&mut self, pop: impl Fn(&mut Q) -> Option<Task<J>>) -> Option<Task<J>>
+    where
+        Q: TaskQueue<J>,
+    {
+        for position in 0..self.rotation.len() {
+            let lane = self.rotation[position];
+            let queue = self.lanes.get_mut(&lane)?;
+            let Some(task) = pop(queue) else { continue };
+            self.rotation.remove(position);
+            if queue.len() == 0 {
+                self.lanes.remove(&lane);
+            } else {
+                self.rotation.push_back(lane);
+            }
+            self.length -= 1;
+            return Some(task);
+        }
+        None
     }
 }
 
@@ -68,16 +94,11 @@ impl<J, L: Lane, Q: TaskQueue<J>> TaskQueue<J> for RoundRobin<L, Q> {
     }
 
     fn pop(&mut self) -> Option<Task<J>> {
-        let lane = self.rotation.pop_front()?;
-        let queue = self.lanes.get_mut(&lane)?;
-        let task = queue.pop()?;
-        if queue.len() == 0 {
-            self.lanes.remove(&lane);
-        } else {
-            self.rotation.push_back(lane);
-        }
-        self.length -= 1;
-        Some(task)
+        self.pop_first(Q::pop)
+    }
+
+    fn pop_for_batch(&mut self, kind: BatchKind) -> Option<Task<J>> {
+        self.pop_first(|queue| queue.pop_for_batch(kind))
     }
 
     fn remove(&mut self, connection: ConnectionId) -> Vec<Task<J>> {
@@ -106,6 +127,10 @@ impl<J> TaskQueue<J> for VecDeque<Task<J>> {
 
     fn pop(&mut self) -> Option<Task<J>> {
         self.pop_front()
+    }
+
+    fn pop_for_batch(&mut self, kind: BatchKind) -> Option<Task<J>> {
+        self.pop_front_if(|task| task.batch == Some(kind))
     }
 
     fn remove(&mut self, connection: ConnectionId) -> Vec<Task<J>> {
@@ -146,6 +171,7 @@ mod tests {
             heavy: false,
             is_short: false,
             key: None,
+            batch: None,
             job,
         }
     }

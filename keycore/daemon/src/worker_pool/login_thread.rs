@@ -33,7 +33,8 @@ impl<J: Send + 'static, R: Send + 'static> WorkerPool<J, R> {
         run: impl Fn(J) -> R + Send + Sync + 'static,
         notify: impl Fn() + Send + Sync + 'static,
     ) -> io::Result<Self> {
-        let pool = Self::start_as(ThreadKind::Login, NonZeroUsize::MIN, capacity, run, notify)?;
+        let pool =
+            Self::start_as(ThreadKind::Login, NonZeroUsize::MIN, capacity, |_| {}, run, notify)?;
         self.logins = Some(Box::new(LoginThread { pool, refilled_at: Cell::default() }));
         Ok(self)
     }

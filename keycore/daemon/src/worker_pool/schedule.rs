@@ -1,6 +1,9 @@
 //! Decides which job a free thread takes.
 
+use std::collections::HashMap;
 use std::num::NonZeroUsize;
+
+use keycore_engine::{BatchKind, MAX_LANES};
 
 use super::Task;
 use super::fair_queue::{FairQueue, TaskQueue};
@@ -18,6 +21,8 @@ use crate::connection_id::ConnectionId;
 pub(crate) struct Schedule<J> {
     light: FairQueue<J>,
     heavy: FairQueue<J>,
+    /// The number of waiting tasks that can share a batch, by kind.
+    batchable: HashMap<BatchKind, usize>,
     heavy_running: usize,
     heavy_limit: usize,
     heavy_next: bool,
@@ -30,6 +35,7 @@ impl<J> Schedule<J> {
         Self {
             light: FairQueue::default(),
             heavy: FairQueue::default(),
+            batchable: HashMap::new(),
             heavy_running: 0,
             heavy_limit: (threads.get() - 1).max(1),
             heavy_next: false,
@@ -44,6 +50,9 @@ impl<J> Schedule<J> {
         if queued >= free {
             return Err(task);
         }
+        if let Some(kind) = task.batch {
+            *self.batchable.entry(kind).or_default() += 1;
+        }
         if task.heavy {
             self.heavy.push(task);
         } else {
@@ -52,14 +61,35 @@ impl<J> Schedule<J> {
         Ok(())
     }
 
-    /// Returns the next task for a free thread, which must then call [`Self::on_finished`].
-    pub(crate) fn pop(&mut self) -> Option<Task<J>> {
+    /// Returns the next task for a free thread, and those that share its batch. The thread must
+    /// then call [`Self::on_finished`].
+    ///
+    /// A batch takes longer than one signature, so it leaves a task to each of the `idle` threads.
+    pub(crate) fn pop_batch(&mut self, idle: usize) -> Vec<Task<J>> {
+        let mut tasks = Vec::from_iter(self.pop());
+        let Some(kind) = tasks.first().and_then(|task| task.batch) else { return tasks };
+        let others = self.batchable[&kind].saturating_sub(idle).min(MAX_LANES - 1);
+        if 1 + others >= kind.min_len() {
+            tasks.extend((0..others).map_while(|_| self.light.pop_for_batch(kind)));
+            tasks[1..].iter().for_each(|task| self.uncount(task));
+        }
+        tasks
+    }
+
+    fn pop(&mut self) -> Option<Task<J>> {
         let heavy_allowed = self.heavy_running < self.heavy_limit && self.heavy.len() > 0;
         let take_heavy = heavy_allowed && (self.heavy_next || self.light.len() == 0);
         let task = if take_heavy { self.heavy.pop() } else { self.light.pop() }?;
         self.heavy_running += usize::from(task.heavy);
         self.heavy_next = !task.heavy;
+        self.uncount(&task);
         Some(task)
+    }
+
+    fn uncount(&mut self, task: &Task<J>) {
+        if let Some(kind) = task.batch {
+            self.batchable.entry(kind).and_modify(|count| *count -= 1);
+        }
     }
 
     /// Number of waiting tasks.
@@ -72,18 +102,22 @@ impl<J> Schedule<J> {
         self.light.group_len(group)
     }
 
-    /// Records that a task from [`Schedule::pop`] has finished.
+    /// Records that the tasks from [`Schedule::pop_batch`] have finished.
     pub(super) fn on_finished(&mut self, heavy: bool) {
         self.heavy_running -= usize::from(heavy);
     }
 
     /// Removes all tasks of one connection.
     pub(crate) fn remove(&mut self, connection: ConnectionId) -> Vec<Task<J>> {
-        self.light.remove(connection).into_iter().chain(self.heavy.remove(connection)).collect()
+        let mut removed = self.light.remove(connection);
+        removed.iter().for_each(|task| self.uncount(task));
+        removed.extend(self.heavy.remove(connection));
+        removed
     }
 
     /// Removes all tasks.
     pub(super) fn clear(&mut self) -> [FairQueue<J>; 2] {
+        self.batchable.clear();
         [&mut self.light, &mut self.heavy].map(std::mem::take)
     }
 }
@@ -109,6 +143,7 @@ mod tests {
             heavy,
             is_short: !heavy,
             key: None,
+            batch: None,
             job: (),
         }
     }
@@ -142,6 +177,46 @@ mod tests {
         })
         .collect();
         assert_eq!(order, [0, 10, 1, 11, 2, 12]);
+    }
+
+    fn push_signatures(schedule: &mut Schedule<()>, uid: u32, kind: BatchKind, count: u32) {
+        for request in 100 * uid..100 * uid + count {
+            let task = Task { batch: Some(kind), ..task_for_uid(uid, request, false) };
+            schedule.push(task).unwrap();
+        }
+    }
+
+    fn next_batch(schedule: &mut Schedule<()>, idle: usize) -> Vec<u32> {
+        schedule.pop_batch(idle).iter().map(|task| task.request).collect()
+    }
+
+    #[test]
+    fn a_batch_is_formed_from_the_size_at_which_it_pays() {
+        for (waiting, idle, taken) in [(3, 0, 1), (4, 0, 4), (20, 0, 8), (4, 1, 1), (7, 2, 5)] {
+            let mut schedule = schedule(3, 100);
+            push_signatures(&mut schedule, 0, BatchKind::Rsa3072, waiting);
+            assert_eq!(next_batch(&mut schedule, idle).len(), taken, "{waiting}, {idle}");
+        }
+    }
+
+    #[test]
+    fn groups_take_turns_in_a_batch_and_other_kinds_keep_their_place() {
+        let mut schedule = schedule(1, 200);
+        push_signatures(&mut schedule, 0, BatchKind::Rsa2048, 40);
+        push_signatures(&mut schedule, 1, BatchKind::Rsa3072, 2);
+        push_signatures(&mut schedule, 2, BatchKind::Rsa2048, 2);
+        assert_eq!(next_batch(&mut schedule, 0), [0, 200, 1, 201, 2, 3, 4, 5]);
+        assert_eq!(next_batch(&mut schedule, 0), [100]);
+        assert_eq!(next_batch(&mut schedule, 0), Vec::from_iter(6..14));
+        assert_eq!(next_batch(&mut schedule, 0), [101]);
+    }
+
+    #[test]
+    fn the_tasks_of_a_closed_connection_do_not_count_for_a_batch() {
+        let mut schedule = schedule(1, 100);
+        push_signatures(&mut schedule, 0, BatchKind::Rsa2048, 3);
+        assert_eq!(schedule.remove(ConnectionId { slot: 1, serial: 0 }).len(), 1);
+        assert_eq!(next_batch(&mut schedule, 0), [0]);
     }
 
     #[test]

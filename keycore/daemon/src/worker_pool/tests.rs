@@ -19,6 +19,7 @@ fn task<J>(slot: usize, request: u32, job: J) -> Task<J> {
         heavy: false,
         is_short: true,
         key: None,
+        batch: None,
         job,
     }
 }

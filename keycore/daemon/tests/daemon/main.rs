@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test's fixture may panic like a test")]
 
+mod batches;
 mod command_line;
 mod confinement;
 mod containers;

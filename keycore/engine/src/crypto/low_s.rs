@@ -1,7 +1,7 @@
 //! Normalizes secp256k1 signatures. Both s and its negation are valid, but libsecp256k1 accepts
 //! only the lower one (BIP 146).
 
-use keycore_wire::der::{INTEGER, SEQUENCE, ecdsa_to_fixed, element};
+use keycore_wire::der::{ecdsa_from_fixed, ecdsa_to_fixed};
 
 /// The upper and lower halves of the group's order (SEC 2, section 2.4.1).
 const ORDER: [u128; 2] = [u128::MAX - 1, 0xbaae_dce6_af48_a03b_bfd2_5e8c_d036_4141];
@@ -14,12 +14,5 @@ pub(super) fn normalize(der: &[u8]) -> Option<Vec<u8>> {
     let (lower, borrow) = ORDER[1].overflowing_sub(s[1]);
     let negated = [ORDER[0].checked_sub(s[0])?.checked_sub(borrow.into())?, lower];
     let s = s.min(negated).map(u128::to_be_bytes).concat();
-    Some(element(SEQUENCE, &[&integer(r)?, &integer(&s)?]))
-}
-
-/// Encodes a positive number.
-fn integer(bytes: &[u8]) -> Option<Vec<u8>> {
-    let digits = &bytes[bytes.iter().position(|byte| *byte != 0)?..];
-    let sign: &[u8] = if digits[0] < 0x80 { &[] } else { &[0] };
-    Some(element(INTEGER, &[sign, digits]))
+    ecdsa_from_fixed(&[r, &s].concat())
 }

@@ -1,6 +1,8 @@
 //! Private keys: generating, importing, loading and using them, all by aws-lc-rs. The `p256`
 //! crate only verifies a signature of each new P-256 key.
 
+use std::sync::{Arc, OnceLock};
+
 use aws_lc_rs::encoding::{AsDer, AsRawBytes, Pkcs8V1Der, PqdsaPrivateKeyRaw, PublicKeyX509Der};
 use aws_lc_rs::rsa::KeySize;
 use aws_lc_rs::signature::{
@@ -8,6 +10,7 @@ use aws_lc_rs::signature::{
     PqdsaSigningAlgorithm, RsaKeyPair,
 };
 use aws_lc_rs::{digest, error::Unspecified};
+use keycore_evp::{BatchKey, BatchKind};
 use keycore_wire::der::{
     EC_PUBLIC_KEY, ED25519, INTEGER, ML_DSA_44, ML_DSA_65, ML_DSA_87, NotDer, OBJECT_IDENTIFIER,
     OCTET_STRING, RSA_ENCRYPTION, RSASSA_PSS, Reader, SECP256K1, SECP256R1, SECP384R1, SECP521R1,
@@ -40,6 +43,8 @@ pub(crate) const P256_CROSS_CHECK: &str = "cross-check of a new P-256 key";
 pub(crate) struct PrivateKey {
     algorithm: KeyAlgorithm,
     pair: Pair,
+    /// A copy for batches, which is made when it is first needed.
+    batch_key: OnceLock<Option<Arc<BatchKey>>>,
 }
 
 /// A key pair of aws-lc-rs.
@@ -76,7 +81,7 @@ impl PrivateKey {
             | KeyAlgorithm::Aes256
             | KeyAlgorithm::GenericSecret(_) => return Err(not_a_pair()),
         };
-        let key = Self { algorithm, pair };
+        let key = Self { algorithm, pair, batch_key: OnceLock::new() };
         let consistent =
             key.check_consistency().is_ok() && !is_fault_injected(PAIRWISE_CONSISTENCY);
         if consistent { Ok(key) } else { Err(Denial::self_test_failed(PAIRWISE_CONSISTENCY)) }
@@ -139,7 +144,7 @@ impl PrivateKey {
             | KeyAlgorithm::Aes256
             | KeyAlgorithm::GenericSecret(_) => return Err(not_a_pair()),
         };
-        Ok(Self { algorithm, pair })
+        Ok(Self { algorithm, pair, batch_key: OnceLock::new() })
     }
 
     pub(crate) fn algorithm(&self) -> KeyAlgorithm {
@@ -183,6 +188,15 @@ impl PrivateKey {
             Pair::MlDsa(_) | Pair::MlKem(_) => false,
             Pair::Ecdsa(_) | Pair::Ed25519(_) => true,
         }
+    }
+
+    /// Returns the key in the form for batches, if it can sign in one.
+    pub(crate) fn batch_key(&self) -> Option<&Arc<BatchKey>> {
+        let copy = || {
+            let kind = BatchKind::from_algorithm(self.algorithm)?;
+            BatchKey::from_pkcs8(kind, &self.to_pkcs8().ok()?).ok().map(Arc::new)
+        };
+        self.batch_key.get_or_init(copy).as_ref()
     }
 
     /// Returns the key as DER PKCS#8. It is encoded from the key, so nothing else that an imported

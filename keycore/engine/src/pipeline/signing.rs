@@ -19,7 +19,9 @@ use crate::policy::key_cache::LoadedKey;
 use crate::policy::signable::Signable;
 use crate::policy::{Permission, acme, restrictions};
 use crate::session::SessionChange;
-use crate::session::job::{Cost, DeviceReply, DeviceRoute, DeviceSignRequest, Finished, LoopLoad};
+use crate::session::job::{
+    BatchRequest, Cost, DeviceReply, DeviceRoute, DeviceSignRequest, Finished, LoopLoad,
+};
 
 /// Maximum length in bytes of a message that is hashed on the event loop. Beyond that, hashing
 /// takes longer than signing.
@@ -45,6 +47,9 @@ pub(super) fn tls_sign(
     };
     audit.key = Some(key.info.id);
     let signable = Signable::handshake(&key, request.scheme, request.message)?;
+    if let Some(outcome) = context.sign_in_batch(permission, &key, &signable)? {
+        return Ok(outcome);
+    }
     context.sign(permission, &key, &signable, audit)
 }
 
@@ -146,6 +151,48 @@ impl Context<'_> {
             }
         })?;
         Ok(OperationOutcome::Replied(Reply::Signature(Signature { bytes }), SessionChange::Keep))
+    }
+
+    /// Defers a handshake for a batch, or returns the signature that the batch has computed.
+    /// Returns `None` if the handshake has to be signed alone.
+    fn sign_in_batch(
+        &self,
+        permission: &Permission,
+        key: &LoadedKey,
+        signable: &Signable<'_>,
+    ) -> Result<Option<OperationOutcome>, Denial> {
+        let is_ready = self.batch.is_some_and(|batch| batch.signature.is_some());
+        let would_wait = self.batch.is_none()
+            && self.engine.batch_signer().is_some()
+            && match self.executor {
+                Executor::EventLoop(_, LoopLoad::Busy) => true,
+                Executor::EventLoop(_, LoopLoad::Idle) => !key.can_sign_inline(),
+                Executor::Worker | Executor::Device => false,
+            };
+        // Approvals are read from the store, and consumed with the signature.
+        if !(is_ready || would_wait) || needs_approval(self.query.request, &key.info) {
+            return Ok(None);
+        }
+        self.with_material(permission, key, |material| {
+            let Material::Private(private) = material else { return Ok(None) };
+            let Some(batch_key) = private.batch_key() else { return Ok(None) };
+            Ok(match self.batch {
+                None => Some(OperationOutcome::DeferredToBatch(Box::new(BatchRequest {
+                    key: Arc::clone(batch_key),
+                    mechanism: signable.scheme().mechanism(),
+                    message: signable.content().to_vec(),
+                    signature: None,
+                }))),
+                Some(BatchRequest { key, signature: Some(bytes), .. })
+                    if Arc::ptr_eq(key, batch_key) =>
+                {
+                    let reply = Reply::Signature(Signature { bytes: bytes.clone() });
+                    Some(OperationOutcome::Replied(reply, SessionChange::Keep))
+                }
+                // The key has changed meanwhile, or was loaded again.
+                Some(_) => None,
+            })
+        })
     }
 
     /// Defers the request until the key's device has signed, and then verifies that signature. The

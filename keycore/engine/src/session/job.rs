@@ -1,10 +1,14 @@
 //! Requests and answers that pass between the event loop and the workers.
 
 use core::time::Duration;
+use std::sync::Arc;
 
+use keycore_evp::{BatchKey, BatchKind};
 use keycore_link::device::{self, Failure};
 pub use keycore_wire::Cost;
-use keycore_wire::{DeviceName, KeyId, Position, Refusal, Reply, Request, SpkiSha256, WipedVec};
+use keycore_wire::{
+    DeviceName, KeyId, Position, Refusal, Reply, Request, SignMechanism, SpkiSha256, WipedVec,
+};
 
 use crate::session::{Caller, SessionChange};
 
@@ -66,6 +70,7 @@ pub struct Job {
     pub(crate) tls_key: Option<SpkiSha256>,
     pub(crate) device: Option<DeviceRoute>,
     pub(crate) device_reply: Option<Box<DeviceReply>>,
+    pub(crate) batch: Option<Box<BatchRequest>>,
     /// Set if the engine has to catch up with the client first. It is the number of the first
     /// round trip to the shared store that began after the request arrived.
     pub(crate) refresh: Option<u64>,
@@ -80,6 +85,7 @@ impl Job {
             tls_key: None,
             device: None,
             device_reply: None,
+            batch: None,
             refresh: None,
         }
     }
@@ -119,6 +125,12 @@ impl Job {
     /// The key, if the job signs a handshake.
     pub fn tls_key(&self) -> Option<SpkiSha256> {
         self.tls_key
+    }
+
+    /// Set if the job's signature can be computed together with others of this kind, by
+    /// [`Engine::sign_batch`](crate::Engine::sign_batch).
+    pub fn batch_kind(&self) -> Option<BatchKind> {
+        self.batch.as_ref().map(|request| request.key.kind())
     }
 
     /// The device that the job needs, if any. Running such a job blocks until the device answers,
@@ -172,6 +184,15 @@ pub(crate) struct DeviceReply {
     pub(crate) device: DeviceName,
     pub(crate) request: Box<DeviceSignRequest>,
     pub(crate) result: Result<device::Answer, Failure>,
+}
+
+/// An authorized handshake signature that a batch may compute.
+pub(crate) struct BatchRequest {
+    pub(crate) key: Arc<BatchKey>,
+    pub(crate) mechanism: SignMechanism,
+    pub(crate) message: Vec<u8>,
+    /// Set once a batch has computed it.
+    pub(crate) signature: Option<Vec<u8>>,
 }
 
 /// The result of a job, for [`Engine::finish`](crate::Engine::finish).

@@ -15,7 +15,7 @@ use crate::denial::Denial;
 
 impl PrivateKey {
     /// Signs `data`, or its digest if it is `prehashed`. Every signature of the engine is made
-    /// here, also those of TLS handshakes.
+    /// here, except those of batches.
     pub(crate) fn sign_with(
         &self,
         mechanism: SignMechanism,
