@@ -66,7 +66,9 @@ pub struct CertificateFiles {
 #[derive(Clone, Copy)]
 pub enum Algorithm {
     P256,
+    P384,
     Rsa2048,
+    Rsa3072,
     Rsa4096,
     /// Needs OpenSSL 3.5.
     MlDsa44,
@@ -101,7 +103,9 @@ impl OpensslReq {
         command.args(["-subj", &format!("/CN={common_name}"), "-config"]).arg(config);
         command.args(match algorithm {
             Algorithm::P256 => ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"],
+            Algorithm::P384 => ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-384"],
             Algorithm::Rsa2048 => ["-newkey", "rsa", "-pkeyopt", "rsa_keygen_bits:2048"],
+            Algorithm::Rsa3072 => ["-newkey", "rsa", "-pkeyopt", "rsa_keygen_bits:3072"],
             Algorithm::Rsa4096 => ["-newkey", "rsa", "-pkeyopt", "rsa_keygen_bits:4096"],
             // Every library reads the seed, but not the expanded key beside it.
             Algorithm::MlDsa44 => {

@@ -108,7 +108,7 @@ pub(crate) struct Bench {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     concurrency: Option<u16>,
     /// Maximum number of keys for `scale` and of sites for `sites` (1,000,000 by default); number
-    /// of keys for `rotation`, `pkcs11` and `machines` (100,000)
+    /// of keys for `rotation`, `pkcs11` and `machines` (100,000), and of each type for `engine` (1)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(10..))]
     keys: Option<u64>,
     /// Store the certificates of `sites` in the cluster instead of a directory.
@@ -151,8 +151,8 @@ pub(crate) struct Bench {
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 enum Benchmark {
-    /// Full handshakes: P-256, RSA-2048 and ML-DSA-44 with X25519MLKEM768; the first two with
-    /// X25519; TLS 1.2 with P-256.
+    /// Full handshakes: P-384, RSA-3072, P-256, RSA-2048 and ML-DSA-44 with X25519MLKEM768; P-256
+    /// and RSA-2048 with X25519; TLS 1.2 with P-256.
     Handshakes,
     /// Resumed TLS 1.3 handshakes.
     Resumed,

@@ -39,16 +39,32 @@ pub(crate) fn provision(engine: &Engine) -> BenchResult<()> {
         peer_uid: None,
     })?;
     client.login(&identity(USER)?)?;
-    generate(&mut client, KeyAlgorithm::P256, label(Algorithm::P256))?;
-    generate(&mut client, KeyAlgorithm::Rsa2048, label(Algorithm::Rsa2048))?;
+    for algorithm in [Algorithm::P256, Algorithm::P384, Algorithm::Rsa2048, Algorithm::Rsa3072] {
+        generate(&mut client, algorithm.into(), label(algorithm))?;
+    }
     Ok(())
+}
+
+/// Generates the keys that [`further_label`] names, so that there are `count` of the algorithm.
+pub(crate) fn more_keys(engine: &Engine, algorithm: Algorithm, count: u64) -> BenchResult<()> {
+    let mut client = client(engine)?;
+    for number in 1..count {
+        generate(&mut client, algorithm.into(), &further_label(algorithm, number))?;
+    }
+    Ok(())
+}
+
+pub(crate) fn further_label(algorithm: Algorithm, number: u64) -> String {
+    format!("{}-{number}", label(algorithm))
 }
 
 /// Returns the label of the key for an algorithm.
 pub(crate) fn label(algorithm: Algorithm) -> &'static str {
     match algorithm {
         Algorithm::P256 => "p256",
+        Algorithm::P384 => "p384",
         Algorithm::Rsa2048 => "rsa2048",
+        Algorithm::Rsa3072 => "rsa3072",
         Algorithm::Rsa4096 => "rsa4096",
     }
 }

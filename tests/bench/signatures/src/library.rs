@@ -45,7 +45,7 @@ impl Signers {
         let key = *found.first().ok_or_else(|| format!("the token has no private key {label}"))?;
         let digest = [0x5a; 32];
         let data = match algorithm {
-            Algorithm::P256 => digest.to_vec(),
+            Algorithm::P256 | Algorithm::P384 => digest.to_vec(),
             _ => [&SHA256_DIGEST_INFO[..], &digest].concat(),
         };
         Ok(Self { sessions, key, algorithm, data })
@@ -103,7 +103,7 @@ fn sign_until(
     deadline: Instant,
 ) -> Result<u64, String> {
     let mechanism = match algorithm {
-        Algorithm::P256 => Mechanism::Ecdsa,
+        Algorithm::P256 | Algorithm::P384 => Mechanism::Ecdsa,
         _ => Mechanism::RsaPkcs,
     };
     let mut signatures = 0;

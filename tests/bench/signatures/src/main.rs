@@ -20,6 +20,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use keycore_wire::KeyAlgorithm;
 use serde_json::{Value, json};
 
 use library::Signers;
@@ -39,6 +40,15 @@ struct Arguments {
 enum Command {
     /// Creates the cluster of a fresh engine, its users, and one TLS key per algorithm.
     Provision(Engine),
+    /// Adds keys of an algorithm to a provisioned cluster, until it has this number.
+    MoreKeys {
+        #[command(flatten)]
+        engine: Engine,
+        #[arg(long)]
+        algorithm: Algorithm,
+        #[arg(long)]
+        keys: u64,
+    },
     /// Keeps signatures in flight on one connection, in turns.
     Load {
         #[command(flatten)]
@@ -50,6 +60,9 @@ enum Command {
         seconds: Option<u64>,
         #[arg(long)]
         in_flight: u32,
+        /// Use this many keys in turn. `more-keys` generates them.
+        #[arg(long, default_value_t = 1)]
+        keys: u64,
         /// Also request the timing of each signature, as the proxy does.
         #[arg(long)]
         timed: bool,
@@ -168,9 +181,23 @@ struct Engine {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Algorithm {
     P256,
+    P384,
     Rsa2048,
+    Rsa3072,
     /// Available only in a cluster that xtask provisioned.
     Rsa4096,
+}
+
+impl From<Algorithm> for KeyAlgorithm {
+    fn from(algorithm: Algorithm) -> Self {
+        match algorithm {
+            Algorithm::P256 => Self::P256,
+            Algorithm::P384 => Self::P384,
+            Algorithm::Rsa2048 => Self::Rsa2048,
+            Algorithm::Rsa3072 => Self::Rsa3072,
+            Algorithm::Rsa4096 => Self::Rsa4096,
+        }
+    }
 }
 
 type BenchResult<T> = Result<T, Box<dyn std::error::Error>>;
@@ -192,10 +219,16 @@ fn run(command: &Command) -> BenchResult<Value> {
     let empty_report = |()| json!({});
     match command {
         Command::Provision(engine) => cluster::provision(engine).map(empty_report),
-        Command::Load { engine, algorithm, seconds, in_flight, timed } => {
+        Command::MoreKeys { engine, algorithm, keys } => {
+            cluster::more_keys(engine, *algorithm, *keys).map(empty_report)
+        }
+        Command::Load { engine, algorithm, seconds, in_flight, keys, timed } => {
             let pipeline = Pipeline::open(engine)?;
             let mut pipeline = if *timed { pipeline.timed() } else { pipeline };
             pipeline.select(cluster::label(*algorithm), *algorithm)?;
+            for number in 1..*keys {
+                pipeline.add(&cluster::further_label(*algorithm, number), *algorithm)?;
+            }
             let mut turn = |time| Ok(json!({ "signatures": pipeline.run_for(time, *in_flight)? }));
             match seconds {
                 Some(seconds) => turn(Duration::from_secs(*seconds)),

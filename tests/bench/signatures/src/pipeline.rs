@@ -1,20 +1,21 @@
 //! A pipelined engine connection with minimal client overhead.
 
+use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use keycore_wire::{
-    FindKey, Hello, KeySelector, Operation, ReplyError, Resume, SignatureScheme, SpkiSha256,
-    TlsSign, TlsSignTimed, decode_reply, encode_request, frame,
+    FindKey, Hello, KeyAlgorithm, KeySelector, Operation, ReplyError, Resume, SignatureScheme,
+    SpkiSha256, TlsSign, TlsSignTimed, decode_reply, encode_request, frame,
 };
 
 use crate::{Algorithm, BenchResult, Engine, cluster};
 
-/// A logged-in connection, and the request that is sent on it repeatedly.
+/// A logged-in connection, and the requests that are sent on it in turn.
 pub(crate) struct Pipeline {
     stream: UnixStream,
-    request: Vec<u8>,
+    requests: VecDeque<Vec<u8>>,
     next_id: u32,
     read_buffer: Vec<u8>,
     write_buffer: Vec<u8>,
@@ -26,11 +27,11 @@ impl Pipeline {
     pub(crate) fn open(engine: &Engine) -> BenchResult<Self> {
         let token = cluster::token(engine)?;
         let stream = UnixStream::connect(&engine.socket)?;
-        let request = Vec::new();
+        let requests = VecDeque::new();
         let read_buffer = Vec::new();
         let write_buffer = Vec::new();
         let mut pipeline =
-            Self { stream, request, next_id: 0, read_buffer, write_buffer, timed: false };
+            Self { stream, requests, next_id: 0, read_buffer, write_buffer, timed: false };
         pipeline.call(&Hello::new("hsm-bench-signatures"))?;
         pipeline.call(&Resume { token })?;
         Ok(pipeline)
@@ -44,33 +45,38 @@ impl Pipeline {
 
     /// Selects the key with this label for further signatures, and signs once with it.
     pub(crate) fn select(&mut self, label: &str, algorithm: Algorithm) -> BenchResult<()> {
+        self.requests.clear();
+        self.add(label, algorithm)
+    }
+
+    /// Like [`Self::select`], but the key takes turns with those selected before.
+    pub(crate) fn add(&mut self, label: &str, algorithm: Algorithm) -> BenchResult<()> {
         let key = self
             .call(&FindKey { key: KeySelector::Label(label.parse()?) })?
             .spki_sha256
             .ok_or("not a key pair")?;
-        let scheme = match algorithm {
-            Algorithm::P256 => SignatureScheme::EcdsaP256Sha256,
-            Algorithm::Rsa2048 | Algorithm::Rsa4096 => SignatureScheme::RsaPssSha256,
-        };
-        self.request.clear();
+        let scheme = KeyAlgorithm::from(algorithm).schemes()[0];
+        let mut request = Vec::new();
         let sign = TlsSign { key, scheme, site: "www.example.com", message: &handshake_message() };
         if self.timed {
-            encode_request(&TlsSignTimed(sign), &mut self.request)?;
+            encode_request(&TlsSignTimed(sign), &mut request)?;
         } else {
-            encode_request(&sign, &mut self.request)?;
+            encode_request(&sign, &mut request)?;
         }
+        self.requests.push_front(request);
         self.sign_once()
     }
 
     /// Requests one signature with the P-256 key that has this public key.
     pub(crate) fn sign_with(&mut self, key: SpkiSha256) -> BenchResult<()> {
-        self.request.clear();
+        let mut request = Vec::new();
         let scheme = SignatureScheme::EcdsaP256Sha256;
         let site = "www.example.com";
         encode_request(
             &TlsSign { key, scheme, site, message: &handshake_message() },
-            &mut self.request,
+            &mut request,
         )?;
+        self.requests = VecDeque::from([request]);
         self.sign_once()
     }
 
@@ -124,11 +130,12 @@ impl Pipeline {
 
     fn queue(&mut self) -> BenchResult<()> {
         let id = self.next_id();
-        let request = &self.request;
+        let request = self.requests.front().ok_or("no key is selected")?;
         frame::append(&mut self.write_buffer, id, |body| {
             body.extend_from_slice(request);
             Ok::<_, ReplyError>(())
         })?;
+        self.requests.rotate_left(1);
         Ok(())
     }
 

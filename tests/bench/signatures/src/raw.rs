@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::rsa::{KeyPair as RsaKeyPair, KeySize};
-use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, RSA_PSS_SHA256};
+use aws_lc_rs::signature::{
+    ECDSA_P256_SHA256_ASN1_SIGNING, ECDSA_P384_SHA384_ASN1_SIGNING, EcdsaKeyPair, RSA_PSS_SHA256,
+};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::{Algorithm, BenchResult, pipeline};
@@ -15,15 +17,21 @@ const BATCH: u64 = 16;
 
 /// A private key that signs in this process, without an engine.
 pub(crate) enum RawKey {
-    P256(EcdsaKeyPair),
+    Ecdsa(EcdsaKeyPair),
     Rsa(RsaKeyPair),
 }
 
 impl RawKey {
     pub(crate) fn generate(algorithm: Algorithm) -> BenchResult<Self> {
         Ok(match algorithm {
-            Algorithm::P256 => Self::P256(EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING)?),
+            Algorithm::P256 => {
+                Self::Ecdsa(EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING)?)
+            }
+            Algorithm::P384 => {
+                Self::Ecdsa(EcdsaKeyPair::generate(&ECDSA_P384_SHA384_ASN1_SIGNING)?)
+            }
             Algorithm::Rsa2048 => Self::Rsa(RsaKeyPair::generate(KeySize::Rsa2048)?),
+            Algorithm::Rsa3072 => Self::Rsa(RsaKeyPair::generate(KeySize::Rsa3072)?),
             Algorithm::Rsa4096 => Self::Rsa(RsaKeyPair::generate(KeySize::Rsa4096)?),
         })
     }
@@ -32,7 +40,7 @@ impl RawKey {
     pub(crate) fn sign(&self) -> BenchResult<()> {
         let message = black_box(pipeline::handshake_message());
         match self {
-            Self::P256(key) => drop(black_box(key.sign(&SystemRandom::new(), &message)?)),
+            Self::Ecdsa(key) => drop(black_box(key.sign(&SystemRandom::new(), &message)?)),
             Self::Rsa(key) => {
                 let mut signature = vec![0; key.public_modulus_len()];
                 key.sign(&RSA_PSS_SHA256, &SystemRandom::new(), &message, &mut signature)?;

@@ -14,7 +14,9 @@ pub(crate) struct Certificates {
     /// The certificate that the client trusts.
     pub(crate) ca: PathBuf,
     pub(crate) p256: Certificate,
+    p384: Certificate,
     pub(crate) rsa2048: Certificate,
+    rsa3072: Certificate,
     /// Only present after [`Self::add_ml_dsa`].
     pub(crate) ml_dsa44: Option<Certificate>,
     /// Only present after [`Self::add_rsa4096`].
@@ -39,7 +41,9 @@ impl Certificates {
         Ok(Self {
             ca: ca.certificate().to_owned(),
             p256,
+            p384: Certificate::generate(&ca, Site::P384, Algorithm::P384)?,
             rsa2048,
+            rsa3072: Certificate::generate(&ca, Site::Rsa3072, Algorithm::Rsa3072)?,
             ml_dsa44: None,
             rsa4096: None,
             authority: ca,
@@ -68,7 +72,10 @@ impl Certificates {
     /// Returns the certificates that a server with these algorithms can serve, P-256 first.
     pub(crate) fn usable_with(&self, support: PostQuantum) -> impl Iterator<Item = &Certificate> {
         let ml_dsa44 = self.ml_dsa44.as_ref().filter(|_| support == PostQuantum::Signatures);
-        [&self.p256, &self.rsa2048].into_iter().chain(&self.rsa4096).chain(ml_dsa44)
+        [&self.p256, &self.p384, &self.rsa2048, &self.rsa3072]
+            .into_iter()
+            .chain(&self.rsa4096)
+            .chain(ml_dsa44)
     }
 
     /// Returns the most that a server can support with these certificates.

@@ -27,8 +27,13 @@ struct Goal {
     ratio: f64,
 }
 
-const GOALS: [Goal; 2] =
-    [Goal { algorithm: "p256", ratio: 0.92 }, Goal { algorithm: "rsa2048", ratio: 0.98 }];
+const GOALS: [Goal; 4] = [
+    Goal { algorithm: "p256", ratio: 0.92 },
+    // These need an engine that signs in batches.
+    Goal { algorithm: "p384", ratio: 2.5 },
+    Goal { algorithm: "rsa2048", ratio: 2.5 },
+    Goal { algorithm: "rsa3072", ratio: 2.0 },
+];
 
 /// Microseconds that an engine may add to one signature.
 const MAX_ADDED_MICROS: f64 = 25.0;
@@ -86,6 +91,10 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     let mut engine = setup.start(cores)?;
     setup.await_ready(&mut engine, cores)?;
     setup.client(cores, "provision", &[])?;
+    let keys = bench.keys.unwrap_or(1).to_string();
+    for Goal { algorithm, .. } in GOALS {
+        setup.client(cores, "more-keys", &["--algorithm", algorithm, "--keys", &keys])?;
+    }
 
     let machine = machine::describe(root);
     let in_flight = in_flight(bench);
@@ -128,8 +137,9 @@ fn measure(
     let in_flight = in_flight(bench).to_string();
     let select = ["--algorithm", algorithm];
     let mut raw = setup.spawn_in_process_signer(cores, &select)?;
-    let mut load =
-        setup.spawn_client(cores, "load", &[&select[..], &["--in-flight", &in_flight]].concat())?;
+    let keys = bench.keys.unwrap_or(1).to_string();
+    let options = [&select[..], &["--in-flight", &in_flight, "--keys", &keys]].concat();
+    let mut load = setup.spawn_client(cores, "load", &options)?;
     let mut raw_rates = Vec::new();
     let mut engine_rates = Vec::new();
     let mut ratios = Vec::new();

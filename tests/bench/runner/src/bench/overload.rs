@@ -27,10 +27,11 @@ use row::Row;
 use xtask::error::Error;
 use xtask::tools;
 
-const LOADS: [(&str, Load); 11] = [
-    ("rsa-1x", Load::Rsa { factor: 1.0 }),
-    ("rsa-2x", Load::Rsa { factor: 2.0 }),
-    ("rsa-5x", Load::Rsa { factor: 5.0 }),
+const LOADS: [(&str, Load); 12] = [
+    ("rsa-1x", Load::Rsa { site: Site::Rsa4096, factor: 1.0 }),
+    ("rsa-2x", Load::Rsa { site: Site::Rsa4096, factor: 2.0 }),
+    ("rsa-5x", Load::Rsa { site: Site::Rsa4096, factor: 5.0 }),
+    ("rsa3072-2x", Load::Rsa { site: Site::Rsa3072, factor: 2.0 }),
     ("p256-2x", Load::P256 { factor: 2.0 }),
     ("p256-5x", Load::P256 { factor: 5.0 }),
     ("p256-quota", Load::Container { factor: 2.3 }),
@@ -65,7 +66,7 @@ const MAX_ATTEMPTS: usize = 4;
 
 #[derive(Clone, Copy)]
 enum Load {
-    Rsa { factor: f64 },
+    Rsa { site: Site, factor: f64 },
     P256 { factor: f64 },
     Container { factor: f64 },
     Burst,
@@ -157,7 +158,7 @@ impl Trial<'_> {
         };
         let settings = Settings { valgrind: None, ..self.settings };
         match load {
-            Load::Rsa { factor } => self.flood(settings, Site::Rsa4096, factor, row),
+            Load::Rsa { site, factor } => self.flood(settings, site, factor, row),
             Load::P256 { factor } => self.flood(settings, Site::P256, factor, row),
             Load::Container { factor } => {
                 tools::require_program("nft", "nftables")?;
@@ -259,7 +260,7 @@ impl Trial<'_> {
         let peer =
             self.start(Settings { scratch, proxy_workers, valgrind: None, ..self.settings })?;
         // Enough to keep the server busy, but too few to count as an overload.
-        let concurrency = if site == Site::P256 { 64 } else { 8 };
+        let concurrency = if site == Site::Rsa4096 { 8 } else { 64 };
         let offer =
             |limit| self.client.offer(&peer, site, &format!("{limit} --concurrency {concurrency}"));
         offer("--duration 1s")?.finish(&peer)?;

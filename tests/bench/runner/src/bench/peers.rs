@@ -22,7 +22,7 @@ use tempfile::TempDir;
 
 use super::certificates::Certificates;
 use super::cores::{Cores, count_processes, cpu_time, cpu_time_with_exited_threads};
-use super::scenario::{PostQuantum, Scenario};
+use super::scenario::{PostQuantum, Scenario, Site};
 use super::upstream::Upstream;
 use xtask::error::Error;
 use xtask::process::{Server, succeeds};
@@ -147,6 +147,7 @@ impl<'a> Testbed<'a> {
             admitted_rate: None,
             json_log: false,
             application: false,
+            site: Site::P256,
             sends_events: false,
         }
     }
@@ -186,6 +187,8 @@ pub(crate) struct Settings<'a> {
     pub(crate) json_log: bool,
     /// Whether the site has the routes and headers of [`super::application`].
     pub(crate) application: bool,
+    /// The site that has the application, and HTTP/3.
+    pub(crate) site: Site,
     /// Whether each part of a response must be forwarded at once.
     pub(crate) sends_events: bool,
 }
@@ -208,6 +211,7 @@ impl Settings<'_> {
             http3: scenario.is_http3(),
             json_log: true,
             application: scenario.is_browser(),
+            site: scenario.site,
             many_idle_connections: scenario.idle_connections() > 0,
             ..self
         }

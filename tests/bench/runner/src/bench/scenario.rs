@@ -77,7 +77,9 @@ pub(crate) enum Requests {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Site {
     P256,
+    P384,
     Rsa2048,
+    Rsa3072,
     Rsa4096,
     MlDsa44,
 }
@@ -104,7 +106,9 @@ impl Site {
     pub(crate) fn host(self) -> &'static str {
         match self {
             Self::P256 => "localhost",
+            Self::P384 => "p384.localhost",
             Self::Rsa2048 => "rsa.localhost",
+            Self::Rsa3072 => "rsa3072.localhost",
             Self::Rsa4096 => "rsa4096.localhost",
             Self::MlDsa44 => "ml-dsa.localhost",
         }
@@ -113,7 +117,9 @@ impl Site {
     pub(crate) fn label(self) -> &'static str {
         match self {
             Self::P256 => "p256",
+            Self::P384 => "p384",
             Self::Rsa2048 => "rsa2048",
+            Self::Rsa3072 => "rsa3072",
             Self::Rsa4096 => "rsa4096",
             Self::MlDsa44 => "ml-dsa-44",
         }
@@ -254,8 +260,25 @@ impl Scenario {
 
 const HYBRID: Driver = Driver::Handshakes { tls: "1.3", group: HYBRID_GROUP, resume: false };
 
-/// Servers whose TLS library lacks the algorithms are left out of these.
-pub(crate) static HYBRID_HANDSHAKES: [Scenario; 3] = [
+/// Servers whose TLS library lacks the algorithms are left out of these. The goals for P-384 and
+/// RSA need engines that sign in batches.
+pub(crate) static HYBRID_HANDSHAKES: [Scenario; 5] = [
+    Scenario {
+        name: "handshakes-p384",
+        title: "Full TLS 1.3 handshakes, ECDSA P-384, X25519MLKEM768",
+        unit: Unit::Handshakes,
+        driver: HYBRID,
+        site: Site::P384,
+        goals: &[(Kind::GivenHaproxy, 1.35)],
+    },
+    Scenario {
+        name: "handshakes-rsa3072",
+        title: "Full TLS 1.3 handshakes, RSA-3072, X25519MLKEM768",
+        unit: Unit::Handshakes,
+        driver: HYBRID,
+        site: Site::Rsa3072,
+        goals: &[(Kind::GivenHaproxy, 1.7)],
+    },
     Scenario {
         name: "handshakes-hybrid",
         title: "Full TLS 1.3 handshakes, ECDSA P-256, X25519MLKEM768",
@@ -270,7 +293,7 @@ pub(crate) static HYBRID_HANDSHAKES: [Scenario; 3] = [
         unit: Unit::Handshakes,
         driver: HYBRID,
         site: Site::Rsa2048,
-        goals: &[(Kind::GivenHaproxy, 1.0)],
+        goals: &[(Kind::GivenHaproxy, 1.8)],
     },
     Scenario {
         name: "handshakes-ml-dsa",
@@ -432,16 +455,21 @@ pub(crate) const fn visits(path: &'static str, protocol: Protocol, at_once: u16)
     Driver::Visits { path, protocol, hybrid: false, at_once, interval_ms: 0 }
 }
 
+/// Visits with the key exchange that browsers choose.
+const fn hybrid_visits(protocol: Protocol, at_once: u16, interval_ms: u16) -> Driver {
+    Driver::Visits { path: PAGE, protocol, hybrid: true, at_once, interval_ms }
+}
+
 const LEVEL_WITH_PEERS: &[(Kind, f64)] = &[(Kind::GivenHaproxy, 1.0), (Kind::Nginx, 1.0)];
 
 /// The first two also have their instructions counted.
-pub(crate) static VISITS: [Scenario; 7] = [
+pub(crate) static VISITS: [Scenario; 8] = [
     Scenario {
         name: "visit-http2",
-        title: "A new connection with a GET for 10 kB, HTTP/2, X25519, 200 at once",
+        title: "A new connection with a GET for 10 kB, HTTP/2, P-384, 200 at once",
         unit: Unit::Visits,
-        driver: visits(PAGE, Protocol::Http2, 200),
-        site: Site::P256,
+        driver: hybrid_visits(Protocol::Http2, 200, 0),
+        site: Site::P384,
         goals: &[(Kind::GivenHaproxy, 1.15)],
     },
     Scenario {
@@ -454,17 +482,19 @@ pub(crate) static VISITS: [Scenario; 7] = [
     },
     Scenario {
         name: "visit",
-        title: "A new connection with a GET for 10 kB, HTTP/1.1, X25519MLKEM768, 500 a second",
+        title: "A new connection with a GET for 10 kB, HTTP/1.1, P-384, 500 a second",
         unit: Unit::Visits,
-        driver: Driver::Visits {
-            path: PAGE,
-            protocol: Protocol::Http1,
-            hybrid: true,
-            at_once: 1,
-            interval_ms: 2,
-        },
-        site: Site::P256,
+        driver: hybrid_visits(Protocol::Http1, 1, 2),
+        site: Site::P384,
         goals: LEVEL_WITH_PEERS,
+    },
+    Scenario {
+        name: "visit-rare",
+        title: "A new connection with a GET for 10 kB, HTTP/1.1, P-384, 100 a second",
+        unit: Unit::Visits,
+        driver: hybrid_visits(Protocol::Http1, 1, 10),
+        site: Site::P384,
+        goals: &[],
     },
     Scenario {
         name: "events",
@@ -476,10 +506,10 @@ pub(crate) static VISITS: [Scenario; 7] = [
     },
     Scenario {
         name: "visit-http3",
-        title: "A new connection with a GET for 10 kB, HTTP/3, X25519, one at a time",
+        title: "A new connection with a GET for 10 kB, HTTP/3, P-384, one at a time",
         unit: Unit::Visits,
-        driver: visits(PAGE, Protocol::Http3, 1),
-        site: Site::P256,
+        driver: hybrid_visits(Protocol::Http3, 1, 0),
+        site: Site::P384,
         goals: &[(Kind::GivenHaproxy, 0.85)],
     },
     Scenario {

@@ -64,7 +64,7 @@ impl Flood {
             );
             client.offer(peer, site, &options)
         };
-        let is_rsa = site == Site::Rsa4096;
+        let is_rsa = site != Site::P256;
         let idle_ms = client.offer(peer, site, PROBE)?.report()?.latency_ms.p50;
         let other_site = is_rsa.then(|| offer(Site::Rsa2048, LIGHT_RATE)).transpose()?;
         let flood = offer(site, factor * capacity)?;

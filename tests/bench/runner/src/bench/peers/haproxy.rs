@@ -95,9 +95,6 @@ fn configuration(
     address: SocketAddr,
     support: PostQuantum,
 ) -> String {
-    let p256 = settings.certificates.p256.bundle.display();
-    let quic = format!("  bind quic4@{address} ssl crt {p256} alpn h3\n");
-    let quic = if has_quic(kind, settings) { &quic[..] } else { "" };
     let (tuning, mode, alpn) = match settings.service {
         Service::Stream { buffer_len } => (format!("tune.bufsize {buffer_len}"), TCP_MODE, ""),
         _ if settings.application => (APPLICATION_TUNING.to_owned(), HTTP_MODE, "alpn h2,http/1.1"),
@@ -108,6 +105,8 @@ fn configuration(
         .usable_with(support)
         .map(|certificate| format!("crt {} ", certificate.bundle.display()))
         .collect();
+    let quic = format!("  bind quic4@{address} ssl {certificates}alpn h3\n");
+    let quic = if has_quic(kind, settings) { &quic[..] } else { "" };
     let (threads, site) = match settings.service {
         Service::Website { workers, .. } => (workers, GZIP),
         _ if settings.sends_events => (1, "option http-no-delay\n"),

@@ -158,7 +158,9 @@ fn http_block(
     let certificates = settings.certificates.usable_with(support);
     for certificate in certificates.filter(|certificate| keys.has(certificate.site)) {
         let quic = match certificate.site {
-            Site::P256 if settings.http3 => format!("listen {address} quic; quic_gso on;\n"),
+            site if site == settings.site && settings.http3 => {
+                format!("listen {address} quic; quic_gso on;\n")
+            }
             _ => String::new(),
         };
         text.push_str(&format!(

@@ -52,7 +52,8 @@ pub(super) fn start_proxy(
     let (listen, tables) = match settings.service {
         Service::Https if settings.application => (
             format!("listen = ['{address}']"),
-            site_tables(settings, certificates.filter(|it| it.site == Site::P256)) + &application(),
+            site_tables(settings, certificates.filter(|it| it.site == settings.site))
+                + &application(settings.site),
         ),
         Service::Https => (format!("listen = ['{address}']"), site_tables(settings, certificates)),
         Service::Website { workers, buffers_responses } => (
@@ -118,8 +119,8 @@ pub(super) fn start_proxy(
 }
 
 /// Returns the end of the application's `[[site]]` table, and its routes.
-fn application() -> String {
-    let route = |path| format!("[[route]]\nsite = '{}'\npath = '{path}'\n", Site::P256.host());
+fn application(site: Site) -> String {
+    let route = |path| format!("[[route]]\nsite = '{}'\npath = '{path}'\n", site.host());
     format!(
         "add-headers = {:?}\n{}{}compress = ['gzip']\n",
         ADDED_HEADERS.map(|(name, value)| format!("{name}: {value}")),
