@@ -10,12 +10,13 @@ use std::process::{Command, ExitCode, ExitStatus, Stdio};
 use std::time::Duration;
 
 use keycore_engine::{BatchSigner, BatchUnavailable};
+use rustix::process::Signal;
 
-/// The child needs milliseconds. A replica that waits longer is missed by its clients.
+/// The child needs milliseconds. A longer wait would delay the replica's start.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The child's exit status if no library can be loaded, which is no fault.
-const NOT_LOADED: u8 = 2;
+/// The child's exit status if no library is installed, which is no fault.
+const NOT_INSTALLED: u8 = 2;
 
 /// The reason why an engine signs without the library.
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +36,9 @@ impl LoadError {
     /// Whether a library is installed but faulty, as opposed to absent or of no use here.
     pub(crate) fn is_fault(&self) -> bool {
         match self {
-            Self::Unavailable(reason) => matches!(reason, BatchUnavailable::WrongAnswer(_)),
+            Self::Unavailable(reason) => {
+                matches!(reason, BatchUnavailable::NotLoaded(_) | BatchUnavailable::WrongAnswer(_))
+            }
             Self::Refused(_) | Self::Crashed(_) | Self::NotTested(_) => true,
         }
     }
@@ -48,10 +51,12 @@ pub(crate) fn load() -> Result<BatchSigner, LoadError> {
     Ok(BatchSigner::load()?)
 }
 
-/// Says which library signs, and why.
+/// Says which library signs in an engine that starts now, and why.
 pub(crate) fn describe(loaded: &Result<BatchSigner, LoadError>) -> String {
     match loaded {
-        Ok(signer) => format!("under load, {} signs handshakes in batches", signer.name()),
+        Ok(signer) => {
+            format!("{} passes its tests; engines started with it sign in batches", signer.name())
+        }
         Err(reason) => format!("AWS-LC signs each handshake, without batches: {reason}"),
     }
 }
@@ -60,11 +65,12 @@ pub(crate) fn describe(loaded: &Result<BatchSigner, LoadError>) -> String {
 pub(crate) fn run_trial() -> ExitCode {
     // A crash must leave no core dump.
     let _gaps = keycore_secmem::lockdown::lock_down_process();
+    let _best_effort = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
     let Err(reason) = BatchSigner::load() else { return ExitCode::SUCCESS };
     print!("{reason}");
     match reason {
-        BatchUnavailable::WrongAnswer(_) => ExitCode::FAILURE,
-        _ => ExitCode::from(NOT_LOADED),
+        BatchUnavailable::NotInstalled => ExitCode::from(NOT_INSTALLED),
+        _ => ExitCode::FAILURE,
     }
 }
 
@@ -89,7 +95,9 @@ fn try_in_child() -> Result<(), LoadError> {
     match status.code() {
         Some(0) => Ok(()),
         Some(1) => Err(LoadError::Refused(message)),
-        Some(code) if code == i32::from(NOT_LOADED) => Err(BatchUnavailable::NotLoaded.into()),
+        Some(code) if code == i32::from(NOT_INSTALLED) => {
+            Err(BatchUnavailable::NotInstalled.into())
+        }
         _ => Err(LoadError::Crashed(status)),
     }
 }

@@ -7,8 +7,8 @@
 //! neither delay signatures nor wait behind a key generation.
 //!
 //! Each reply wakes the event loop and the client, which costs a tenth of an RSA signature. While a
-//! group has short jobs queued, its results are therefore announced in batches. A batch is no
-//! longer than that group's queue, so a client with few requests is not delayed.
+//! group has short jobs queued, its results are therefore announced together. They are no
+//! more than that group's queue holds, so a client with few requests is not delayed.
 //!
 //! These did not speed up RSA signatures in benchmarks: `SCHED_BATCH` or other time slices for
 //! workers, and one worker instead of two.

@@ -4,6 +4,7 @@
 //! bytes. The library leaves intermediate values behind, so each call is followed by wiping its
 //! work area and the stack.
 
+use core::error::Error as _;
 use core::ffi::{c_int, c_void};
 use core::ptr;
 
@@ -68,9 +69,12 @@ pub enum BatchUnavailable {
     /// The library would not run, or not faster.
     #[error("the processor lacks AVX-512 IFMA")]
     Processor,
-    /// The dynamic linker has refused each name.
-    #[error("libcrypto_mb is not installed, or can't be loaded (Debian 13: libcrypto-mb11)")]
-    NotLoaded,
+    /// The dynamic linker has found no file.
+    #[error("libcrypto_mb is not installed (Debian 13: libcrypto-mb11)")]
+    NotInstalled,
+    /// The dynamic linker has refused a file, with this message.
+    #[error("libcrypto_mb can't be loaded ({0}); reinstall it")]
+    NotLoaded(String),
     /// The library has failed a known-answer test.
     #[error("{0} gives wrong answers; reinstall it")]
     WrongAnswer(&'static str),
@@ -106,8 +110,20 @@ impl MultiBuffer {
         if !Self::is_supported() {
             return Err(BatchUnavailable::Processor);
         }
-        let library = NAMES.into_iter().find_map(|name| Self::open_named(name).ok());
-        library.ok_or(BatchUnavailable::NotLoaded)
+        let mut reason = BatchUnavailable::NotInstalled;
+        for name in NAMES {
+            let error = match Self::open_named(name) {
+                Ok(library) => return Ok(library),
+                Err(error) => error,
+            };
+            // The linker gives no error code. Once it has found a file, it reports that file's
+            // path, or a dependency, instead of the name.
+            let message = error.source().unwrap_or(&error).to_string();
+            if !message.starts_with(name) {
+                reason = BatchUnavailable::NotLoaded(message);
+            }
+        }
+        Err(reason)
     }
 
     fn open_named(name: &'static str) -> Result<Self, libloading::Error> {

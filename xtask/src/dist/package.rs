@@ -24,7 +24,7 @@ pub(super) struct Package {
     pub(super) configuration: &'static [&'static str],
     pub(super) samples: &'static [&'static str],
     pub(super) recommends: &'static [&'static str],
-    /// Shared libraries that it uses if they are installed: Debian's package, and the file name.
+    /// Versions of a library that it uses if one is installed: Debian's package, and its file.
     pub(super) suggests: &'static [(&'static str, &'static str)],
 }
 
@@ -75,7 +75,7 @@ pub(super) const ALL: &[Package] = &[
         recommends: &["hsm-tools"],
         suggests: &[
             ("libcrypto-mb11", "libcrypto_mb.so.11"),
-            ("libcrypto-mb12", "libcrypto_mb.so.12"),
+            ("libcrypto-mb12", "libcrypto_mb.so.13"),
         ],
     },
     Package {

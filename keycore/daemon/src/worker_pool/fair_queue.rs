@@ -12,7 +12,7 @@ use crate::connection_id::ConnectionId;
 
 /// Groups take turns, as do the keys of a group and the connections that use a key. The jobs of a
 /// connection are in FIFO order. A hundred jobs on a hundred connections thus delay the job of
-/// another group, or for another key, by only one job.
+/// another group, or for another key, by only one job or batch.
 pub(super) type FairQueue<J> = RoundRobin<
     ClientGroup,
     RoundRobin<Option<SpkiSha256>, RoundRobin<ConnectionId, VecDeque<Task<J>>>>,

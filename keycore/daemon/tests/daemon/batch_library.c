@@ -30,6 +30,11 @@ uint32_t mbx_nistp384_ecdsa_sign_mb8(Lanes r, Lanes s, Lanes digests, Lanes nonc
 #endif
     report(384, digests);
     uint32_t status = FORWARD(mbx_nistp384_ecdsa_sign_mb8)(r, s, digests, nonces, keys, work);
+#ifdef WRONG_DIGIT
+    /* Like one damaged point of the library's table. */
+    for (int lane = 0; lane < 8 && nonces[lane]; lane++)
+        if (((uint8_t *)nonces[lane])[20] % 16 == WRONG_DIGIT) *(uint8_t *)r[lane] ^= 1;
+#endif
 #ifdef WRONG_ECDSA
     *(uint8_t *)s[7] ^= 1;
 #endif

@@ -48,10 +48,10 @@ impl Library {
         library
     }
 
-    fn truncated() -> Self {
+    fn truncated(length: usize) -> Self {
         let library = Self(tempfile::tempdir().unwrap());
         let bytes = fs::read(Self::real()).unwrap();
-        fs::write(library.0.path().join(NAME), &bytes[..bytes.len() / 2]).unwrap();
+        fs::write(library.0.path().join(NAME), &bytes[..length]).unwrap();
         library
     }
 
@@ -255,7 +255,7 @@ fn verify_batches(daemon: &Daemon, target: usize) {
 fn aws_lc_and_openssl_verify_batches_of_every_size() {
     tool::require("libcrypto.so");
     let library = Library::with_fault(&[]);
-    assert!(library.check().contains(&format!("note: under load, {NAME} signs handshakes")));
+    assert!(library.check().contains(&format!("note: {NAME} passes its tests")));
     verify_batches(&library.start(), 100);
     verify_batches(&library.start_on_one_cpu(), 100);
 }
@@ -295,7 +295,9 @@ fn lone_requests_are_not_batched_and_each_signature_is_audited() {
 #[ignore = "needs multi-buffer"]
 fn a_faulty_library_costs_only_the_speed() {
     for (library, reason) in [
-        (Library::truncated(), "is damaged"),
+        (Library::truncated(0), "file too short"),
+        (Library::truncated(500_000), "is damaged"),
+        (Library::with_fault(&["-DWRONG_DIGIT=5"]), "gives wrong answers"),
         (Library::with_fault(&["-DCRASH"]), "is damaged"),
         (Library::with_fault(&["-DHANG"]), "timed out"),
         (Library::with_fault(&["-DWRONG_ECDSA"]), "gives wrong answers"),
@@ -401,5 +403,5 @@ fn check_says_which_library_signs() {
     let (code, output) = TestEnv::new("").run(&["check"]);
     assert_eq!(code, Some(0), "{output}");
     let says = |text| output.contains(text);
-    assert!(says("note: AWS-LC signs each handshake") || says("note: under load"), "{output}");
+    assert!(says("note: AWS-LC signs each handshake") || says("passes its tests"), "{output}");
 }

@@ -62,6 +62,18 @@ const P384_EXAMPLES: [Example; 2] = [
     },
 ];
 
+/// The library multiplies with a table that has a point for each position and each value of a
+/// nonce's signed 4-bit digits. A damaged point would spoil only some signatures, and reveal a
+/// digit of their nonces. With the examples above, nonces that repeat these bytes use every point.
+const TABLE_NONCES: [u8; MAX_LANES] = [0x11, 0x22, 0x33, 0x44, 0x55, 0x66, 0x77, 0x78];
+
+/// SHA-384 of r and s of their signatures of the first example's message. Computed with OpenSSL.
+const TABLE_DIGEST: Number = [
+    0x895c945bb18e60b45734ef130a065d36,
+    0xae6eeba1927201f5695337efe407cf67,
+    0xfc8440e7ead4c10689294012161d6fa1,
+];
+
 /// Keys in PKCS#8, which were made for these tests and are public.
 const RSA_KEYS: [(BatchKind, &[u8]); 2] = [
     (BatchKind::Rsa2048, include_bytes!("rsa-2048.pk8")),
@@ -70,6 +82,7 @@ const RSA_KEYS: [(BatchKind, &[u8]); 2] = [
 
 pub(super) fn check(library: &MultiBuffer) -> Result<(), Failed> {
     check_p384(library)?;
+    check_p384_table(library)?;
     for (kind, pkcs8) in RSA_KEYS {
         // With this padding, only one signature passes the verification in `sign`.
         let mechanism = SignMechanism::RsaPkcs1(Hash::Sha256);
@@ -88,9 +101,7 @@ fn check_p384(library: &MultiBuffer) -> Result<(), Failed> {
     let key = limbs(P384_KEY);
     let mut inputs = Vec::new();
     for example in P384_EXAMPLES.iter().cycle().take(MAX_LANES) {
-        let digest = digest(HashAlgorithm::Sha384, example.message)?;
-        let digest = <[u8; P384_LEN]>::try_from(digest).map_err(|_| Failed)?;
-        inputs.push((digest, limbs(example.nonce)));
+        inputs.push((sha384(example.message)?, limbs(example.nonce)));
     }
     let lanes: Vec<_> =
         inputs.iter().map(|(digest, nonce)| EcdsaLane { digest, nonce, key: &key }).collect();
@@ -103,6 +114,23 @@ fn check_p384(library: &MultiBuffer) -> Result<(), Failed> {
         }
     }
     Ok(())
+}
+
+fn check_p384_table(library: &MultiBuffer) -> Result<(), Failed> {
+    let key = limbs(P384_KEY);
+    let message = &sha384(P384_EXAMPLES[0].message)?;
+    let nonces = TABLE_NONCES.map(|byte| [u64::from_ne_bytes([byte; 8]); P384_LEN / 8]);
+    let lanes = nonces.each_ref().map(|nonce| EcdsaLane { digest: message, nonce, key: &key });
+    let mut signatures = Vec::new();
+    for signature in library.sign_p384(&lanes) {
+        signatures.extend(signature?.as_flattened());
+    }
+    let expected = TABLE_DIGEST.map(u128::to_be_bytes);
+    if sha384(&signatures)? == expected.as_flattened() { Ok(()) } else { Err(Failed) }
+}
+
+fn sha384(data: &[u8]) -> Result<[u8; P384_LEN], Failed> {
+    digest(HashAlgorithm::Sha384, data)?.try_into().map_err(|_| Failed)
 }
 
 fn limbs(number: Number) -> Vec<u64> {
