@@ -81,7 +81,7 @@ impl Engine {
 
     /// Handles the body of one request frame, with its position if it has one. Cheap requests are
     /// answered immediately, and with [`LoopLoad::Idle`] so are RSA-2048 signatures and long AES
-    /// requests. All others become a job.
+    /// and MAC requests. All others become a job.
     pub fn begin(
         &self,
         connection: &mut Connection,
