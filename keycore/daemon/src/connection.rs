@@ -437,7 +437,7 @@ impl Connection {
                     }
                     // It is too slow for the event loop, also in a batch.
                     Some(BatchKind::Rsa3072) => {
-                        self.submit(context.executors, None, request, job, now)
+                        self.submit(context.executors, None, request, job, now);
                     }
                     Some(BatchKind::Rsa2048) | None => {
                         self.submit(context.executors, context.inline, request, job, now);

@@ -23,8 +23,6 @@ use tokio_rustls::TlsConnector;
 
 use crate::Server;
 
-const HOST: &str = "localhost";
-
 /// The limit for a group of visits, and for the next event.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -38,6 +36,8 @@ pub(crate) struct Visit {
     /// Use X25519MLKEM768 instead of X25519.
     #[arg(long)]
     hybrid: bool,
+    #[arg(long)]
+    host: String,
     #[arg(long)]
     path: String,
     /// A request header, as `NAME: VALUE`.
@@ -72,6 +72,7 @@ pub(crate) struct Schedule {
 struct Browser {
     address: SocketAddr,
     transport: Transport,
+    host: String,
     path: String,
     headers: Vec<(String, String)>,
 }
@@ -174,7 +175,13 @@ impl Browser {
             let (name, value) = header.split_once(": ").ok_or("a header needs a colon")?;
             headers.push((name.to_owned(), value.to_owned()));
         }
-        Ok(Arc::new(Self { address, transport, path: visit.path.clone(), headers }))
+        Ok(Arc::new(Self {
+            address,
+            transport,
+            host: visit.host.clone(),
+            path: visit.path.clone(),
+            headers,
+        }))
     }
 
     /// Connects, makes the request and closes the connection. Reports the length of each part of
@@ -185,12 +192,12 @@ impl Browser {
             total += len;
             on_part(len);
         };
-        let url = format!("https://{HOST}{}", self.path);
+        let url = format!("https://{}{}", self.host, self.path);
         let mut response = match &self.transport {
             Transport::Http1(tls) => {
                 let (mut sender, connection) = http1::handshake(self.connect(tls).await?).await?;
                 tokio::spawn(connection);
-                let request = self.request(&self.path).header("host", HOST);
+                let request = self.request(&self.path).header("host", &self.host);
                 sender.send_request(request.body(Empty::<Bytes>::new())?).await?
             }
             Transport::Http2(tls) => {
@@ -202,7 +209,7 @@ impl Browser {
             Transport::Http3(tls) => {
                 // HAProxy ignores a port for a while after its connection has closed.
                 let client = http3::Client::new(self.address, ClientConfig::clone(tls))?;
-                let quic = h3_quinn::Connection::new(client.handshake(HOST).await?);
+                let quic = h3_quinn::Connection::new(client.handshake(&self.host).await?);
                 // nginx refuses a request that ends with a reserved frame.
                 let (mut driver, mut sender) =
                     h3::client::builder().send_grease(false).build::<_, _, Bytes>(quic).await?;
@@ -229,7 +236,7 @@ impl Browser {
     ) -> Result<TokioIo<tokio_rustls::client::TlsStream<TcpStream>>, Error> {
         let tcp = TcpStream::connect(self.address).await?;
         tcp.set_nodelay(true)?;
-        Ok(TokioIo::new(tls.connect(HOST.try_into()?, tcp).await?))
+        Ok(TokioIo::new(tls.connect(self.host.clone().try_into()?, tcp).await?))
     }
 
     fn request(&self, uri: &str) -> request::Builder {

@@ -201,6 +201,7 @@ impl<'a> Client<'a> {
         let mut command = Command::new(&self.clients);
         command.args([subcommand, "--path", scenario.path(), "--ca"]).arg(peer.ca());
         command.arg(format!("--connect={}", peer.address()));
+        command.args(["--host", scenario.site.host()]);
         let (protocol, at_once) = match scenario.driver {
             Driver::Visits { protocol, hybrid, at_once, interval_ms, .. } => {
                 command.arg(format!("--interval-ms={interval_ms}"));

@@ -63,7 +63,11 @@ enum Load<'a> {
 }
 
 static VISITS_ALONE: [Scenario; 2] = [
-    Scenario { driver: scenario::visits(scenario::PAGE, Protocol::Http2, 1), ..VISITS[0] },
+    Scenario {
+        driver: scenario::visits(scenario::PAGE, Protocol::Http2, 1),
+        site: Site::P256,
+        ..VISITS[0]
+    },
     Scenario { driver: Driver::Events { protocol: Protocol::Http2, connections: 4 }, ..VISITS[1] },
 ];
 
