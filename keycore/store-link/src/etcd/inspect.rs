@@ -5,6 +5,7 @@ use keycore_link::{CLUSTER_RECORD, Revision};
 use super::channel::{CallError, Rpc};
 use super::messages::{RangeRequest, RangeResponse, Transaction, database_size};
 use super::{BULK_TIMEOUT, CALL_TIMEOUT, Etcd, identity};
+use crate::credentials::Tls;
 use crate::shared::{Inspect, Inspection, REPAIR_ADVICE, SharedStore, Unreachable};
 
 /// An etcd that still has a revision this far back is not compacting. Three idle machines write
@@ -35,7 +36,7 @@ impl Inspect for Etcd {
         inspection.problems.extend(self.check_limits().await.err().map(|error| error.to_string()));
         inspection.problems.extend(self.try_write().await.err().map(|Unreachable(reason)| reason));
         self.inspect_size(&mut inspection).await;
-        inspection.notes.extend(self.control.tls().and_then(|tls| tls.old_key_note()));
+        inspection.notes.extend(self.control.tls().and_then(Tls::old_key_note));
         inspection
     }
 

@@ -145,8 +145,10 @@ fn program_command(settings: &Settings<'_>, program: &Path, out_file: &Path) -> 
     for thread in ["follow", "write_checkpoints"] {
         command.arg(format!("--toggle-collect=hsm_engine::replica::periodic_tasks::{thread}"));
     }
-    // So does the proxy's periodic wipe, in which callgrind counts one instruction for each byte.
-    command.arg("--toggle-collect=zeroize::stack::zeroize_stack");
+    // So do the proxy's check of its keys, and its periodic wipe, in which callgrind counts one
+    // instruction for each byte.
+    command.arg("--toggle-collect=<hsm_proxy::process::certificate_watch::Checker>::poll");
+    command.arg("--toggle-collect=zeroize::stack::zeroize_stack*");
     command.arg("--collect-atstart=yes");
     command.arg(format!("--callgrind-out-file={}", out_file.display())).arg(program);
     command
