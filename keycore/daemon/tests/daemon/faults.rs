@@ -100,8 +100,8 @@ fn assert_fails(env: &TestEnv, command: &str, code: i32, text: &str) {
 #[track_caller]
 fn assert_check_is_clean(env: &TestEnv) {
     let (status, output) = env.run(&["check"]);
-    let is_expected =
-        |it: &str| it.contains("no backup is sched") || it.contains("not checked: the");
+    let expected = ["no backup is sched", "not checked: the", "batches"];
+    let is_expected = |line: &str| expected.iter().any(|text| line.contains(text));
     let lines: Vec<_> = output.lines().filter(|it| !is_expected(it)).collect();
     assert_eq!((status, lines.join("\n")), (Some(0), format!("{}: ok", env.config().display())));
 }

@@ -16,7 +16,9 @@ fn check_and_reload_report_the_truth_under_systemd() {
     machine.await_engines();
     machine.follow_doc_section(&[OPERATIONS], "## 3. The cluster and its users", &[]);
     let checked = machine.run("hsm-engine check").success();
-    let (warning, rest) = checked.split_once('\n').unwrap();
+    let (library, rest) = checked.split_once('\n').unwrap();
+    assert!(library.starts_with("note: ") && library.contains("batches"), "{checked}");
+    let (warning, rest) = rest.split_once('\n').unwrap();
     assert!(warning.starts_with("warning: no backup is scheduled"), "{checked}");
     assert_eq!(rest, format!("{CONFIG}: ok\n"));
 
