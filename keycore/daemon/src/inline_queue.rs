@@ -39,8 +39,8 @@ impl InlineQueue {
     /// Passes the next tasks to `run`, together if they share a batch.
     ///
     /// Replies are sent after the last task, which saves the client wake-ups and cache misses. That
-    /// is after half the time that the first task has waited: a client that is used to quick replies
-    /// would treat a longer silence as a stall, and repeat its requests at another engine.
+    /// is after half the time that the first task has waited: a client that is used to quick
+    /// replies would treat a longer silence as a stall, and repeat its requests at another engine.
     pub(crate) fn run_next(&self, clock: Clock, mut run: impl FnMut(Vec<Task<TimedJob>>)) {
         let mut deadline: Option<Duration> = None;
         let mut count = 0;

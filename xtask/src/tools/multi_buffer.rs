@@ -26,14 +26,15 @@ pub(crate) fn is_usable(target: &Path) -> bool {
 
 /// Unpacks the library. apt's own sources and lists are unchanged.
 pub(crate) fn unpack(target: &Path) -> Result<(), Error> {
-    let directory = tempfile::tempdir()?;
-    let sources = directory.path().join("sources.list");
-    fs::write(&sources, SOURCE).map_err(Error::file(&sources))?;
+    let sources = tempfile::NamedTempFile::new()?;
+    fs::write(&sources, SOURCE).map_err(Error::file(sources.path()))?;
+    // apt deletes unknown files in this directory, so the sources can't be in it.
+    let lists = tempfile::tempdir()?;
     let options = [
-        format!("--option=Dir::Etc::SourceList={}", sources.display()),
-        format!("--option=Dir::State::Lists={}", directory.path().display()),
-        format!("--option=Dir::Cache={}", directory.path().display()),
-        "--option=Dir::Etc::SourceParts=-".to_owned(),
+        format!("--option=Dir::Etc::SourceList={}", sources.path().display()),
+        format!("--option=Dir::State::Lists={}", lists.path().display()),
+        format!("--option=Dir::Cache={}", lists.path().display()),
+        "--option=Dir::Etc::SourceParts=/dev/null".to_owned(),
         "--option=APT::Sandbox::User=root".to_owned(),
     ];
     debian::unpack_with_options(target, NAME, &PACKAGES, &options)

@@ -91,8 +91,8 @@ impl AcmeClient {
         Some(permit)
     }
 
-    /// Runs the authorizations of a post-quantum order. With `dns-sequential`, classical orders wait
-    /// meanwhile, so this has a short timeout.
+    /// Runs the authorizations of a post-quantum order. With `dns-sequential`, classical orders
+    /// wait meanwhile, so this has a short timeout.
     pub(super) async fn in_turn(
         &self,
         site: &AcmeSite,
