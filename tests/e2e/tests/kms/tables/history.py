@@ -8,6 +8,7 @@ from external import FOREVER, create, gateway, kms, wrapped
 
 # The operations that change nothing.
 USES = "Encrypt Decrypt ReEncrypt Sign Verify GenerateMac VerifyMac GenerateRandom"
+SHARED_SECRETS = "Encapsulate Decapsulate"
 DATA_KEYS = "GenerateDataKey GenerateDataKeyWithoutPlaintext"
 DATA_KEY_PAIRS = "GenerateDataKeyPair GenerateDataKeyPairWithoutPlaintext"
 READS = "DescribeKey DescribeCustomKeyStores GetPublicKey GetKeyPolicy GetKeyRotationStatus"
@@ -38,7 +39,7 @@ class History(Table):
         for name, parameters in changes.items():
             kms(name, **parameters)
         made = {*changes, "CreateKey", "GetParametersForImport"}
-        others = " ".join([USES, DATA_KEYS, DATA_KEY_PAIRS, READS]).split()
+        others = " ".join([USES, SHARED_SECRETS, DATA_KEYS, DATA_KEY_PAIRS, READS]).split()
         for name in set(MODEL.operation_names) - made:
             offered = outcome(kms, name) not in ["UnsupportedOperation", "UnknownOperation"]
             if offered and not name.startswith("List"):
