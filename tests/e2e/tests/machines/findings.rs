@@ -525,6 +525,8 @@ fn every_kind_of_finding_is_reported_everywhere_until_its_repair() {
     operator.covered.borrow_mut().extend(under_load.map(String::from));
     // Only another process ends it. The proxy's test in `reload::unusable_files` causes it.
     operator.covered.borrow_mut().insert("upgrade-failed".to_owned());
+    // It needs a CA for Merkle Tree Certificates. The proxy's test in `ml_dsa::merkle` causes it.
+    operator.covered.borrow_mut().insert("post-quantum".to_owned());
     assert_eq!(*operator.covered.borrow(), kinds(|_| true));
     for kind in kinds(|_| true) {
         assert!(

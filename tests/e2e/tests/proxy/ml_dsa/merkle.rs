@@ -332,6 +332,10 @@ fn a_file_is_served_by_its_properties_and_damage_costs_only_that_certificate() {
     let metrics = fixture.proxy.page("/metrics");
     assert_eq!(metrics.matches("problem=\"post-quantum\"").count(), 3, "{metrics}");
     assert!(metrics.contains("hsm_proxy_failing_sites 0"), "{metrics}");
+    for path in ["/readyz", "/status.json"] {
+        let page = fixture.proxy.page(path);
+        assert!(page.contains(r#""kind":"post-quantum""#), "{page}");
+    }
 
     // A renamed classical file is compared with its predecessor, wherever the other file is listed.
     let list = |second| format!("{:?}", [fixture.pem("bare"), fixture.pem(second)]);
