@@ -459,9 +459,9 @@ mod tests {
     use super::*;
 
     /// Programs that every system has, or that this workspace builds.
-    const ASSUMED: [&str; 19] = [
+    const ASSUMED: [&str; 20] = [
         "sh", "bash", "cp", "tar", "id", "sleep", "true", "false", "timeout", "unshare", "nsenter",
-        "cargo", "cc", "install", "grep", "mount", "umount", "nice", "prlimit",
+        "cargo", "cc", "install", "grep", "mount", "umount", "nice", "prlimit", "env",
     ];
 
     #[test]
