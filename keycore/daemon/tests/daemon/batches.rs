@@ -251,7 +251,7 @@ fn verify_batches(daemon: &Daemon, target: usize) {
 }
 
 #[test]
-#[ignore = "needs multi-buffer, libssl"]
+#[ignore = "needs multi-buffer, openssl, libssl"]
 fn aws_lc_and_openssl_verify_batches_of_every_size() {
     tool::require("libcrypto.so");
     let library = Library::with_fault(&[]);
@@ -261,7 +261,7 @@ fn aws_lc_and_openssl_verify_batches_of_every_size() {
 }
 
 #[test]
-#[ignore = "manual: takes ten minutes; needs multi-buffer, libssl"]
+#[ignore = "manual: takes ten minutes; needs multi-buffer, openssl, libssl"]
 fn aws_lc_and_openssl_verify_a_million_batched_signatures() {
     tool::require("libcrypto.so");
     let library = Library::with_fault(&[]);
@@ -269,7 +269,7 @@ fn aws_lc_and_openssl_verify_a_million_batched_signatures() {
 }
 
 #[test]
-#[ignore = "needs multi-buffer"]
+#[ignore = "needs multi-buffer, openssl"]
 fn lone_requests_are_not_batched_and_each_signature_is_audited() {
     let library = Library::with_fault(&[]);
     let mut daemon = library.start();
@@ -292,7 +292,7 @@ fn lone_requests_are_not_batched_and_each_signature_is_audited() {
 }
 
 #[test]
-#[ignore = "needs multi-buffer"]
+#[ignore = "needs multi-buffer, openssl"]
 fn a_faulty_library_costs_only_the_speed() {
     for (library, reason) in [
         (Library::truncated(0), "file too short"),
@@ -315,7 +315,7 @@ fn a_faulty_library_costs_only_the_speed() {
 }
 
 #[test]
-#[ignore = "needs multi-buffer"]
+#[ignore = "needs multi-buffer, openssl"]
 fn a_wrong_rsa_signature_never_leaves_and_ends_the_batches() {
     let library = Library::with_fault(&["-DWRONG_RSA_AFTER=2"]);
     let daemon = library.start_on_one_cpu();
@@ -331,7 +331,7 @@ fn a_wrong_rsa_signature_never_leaves_and_ends_the_batches() {
 }
 
 #[test]
-#[ignore = "needs multi-buffer, root"]
+#[ignore = "needs multi-buffer, openssl, root"]
 fn batches_leave_no_nonce_and_no_copy_of_a_deleted_key() {
     tool::require_root();
     let library = Library::with_fault(&[]);
