@@ -85,13 +85,13 @@ fn compile(source: &str, output: &Path, options: &[&str]) {
         .success();
 }
 
-/// Returns the key size and the length of each batch, without the three known-answer tests.
+/// Returns the key size and the length of each batch, without the four known-answer tests.
 fn batches(daemon: &Daemon) -> Vec<(u16, usize)> {
     let parse = |line: &str| {
         let (bits, count) = line.strip_prefix("batch ")?.split_once(' ')?;
         Some((bits.parse().ok()?, count.parse().ok()?))
     };
-    daemon.env().log().lines().filter_map(parse).skip(3).collect()
+    daemon.env().log().lines().filter_map(parse).skip(4).collect()
 }
 
 struct Key {
