@@ -282,7 +282,8 @@ static MANUAL: &[Requirement] = &[
     programs("mmdebstrap", &["mmdebstrap"], &["mmdebstrap"]),
     Requirement { name: "oha", kind: Kind::Crate("1.15.0") },
     programs("opencryptoki", &["opencryptoki"], &["pkcsslotd"]),
-    programs("php-fpm", &["php-fpm"], &["/usr/lib/php/php-fpm-socket-helper"]),
+    // All other files have PHP's version in their names, or also come with php-cli.
+    programs("php-fpm", &["php-fpm"], &["/usr/share/doc/php-fpm/copyright"]),
     Requirement { name: "traefik", kind: Kind::Conda(&[("traefik", "3.7.1")]) },
     programs("varnish", &["varnish"], &["varnishd", "varnishncsa"]),
     Requirement { name: "vault", kind: Kind::Conda(&[("vault", "2.0.1")]) },
