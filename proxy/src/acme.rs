@@ -9,6 +9,7 @@ mod account;
 mod account_key;
 mod account_record;
 mod adoption;
+mod attempt_timer;
 mod caa;
 mod cluster;
 mod directory;

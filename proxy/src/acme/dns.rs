@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use data_encoding::BASE64URL_NOPAD;
 use hsm_certs::DnsName;
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep};
 
 use super::error::AcmeError;
@@ -72,6 +73,9 @@ struct Record {
     /// The `_acme-challenge` name, after following CNAME records.
     name: DnsName,
     value: String,
+    /// The lock of `dns-sequential`. It must outlive a cancelled order until the record is removed,
+    /// or the removal could delete the next order's value.
+    sequential_guard: Option<Arc<OwnedMutexGuard<()>>>,
 }
 
 /// A record that was added. Dropping this removes it in the background.
@@ -79,12 +83,13 @@ pub(super) struct Published(Option<Record>);
 
 impl Published {
     /// Adds the record that validates `name`, which is given without `*.`. `digest` is the SHA-256
-    /// of the key authorization.
+    /// of the key authorization. `guard` is released when the record has been removed.
     pub(super) async fn add(
         settings: &AcmeSettings,
         keys: &Arc<dyn CertificateKeys>,
         name: &str,
         digest: [u8; 32],
+        guard: Option<OwnedMutexGuard<()>>,
     ) -> Result<Self, AcmeError> {
         if !settings.can_update_dns() {
             let reason = "set acme.dns-tsig-key or acme.dns-program, or no record can be created";
@@ -92,6 +97,7 @@ impl Published {
         }
         let value = BASE64URL_NOPAD.encode(&digest);
         let (record, wildcard_target) = Record::locate(settings, keys, name, value).await?;
+        let record = Record { sequential_guard: guard.map(Arc::new), ..record };
         match (Self::create(&record).await, wildcard_target) {
             // The name may have a CNAME record of its own after all, which excludes a TXT record.
             (Err(failure), Some(target)) => {
@@ -192,7 +198,11 @@ impl Record {
             Canonical { name, wildcard_target: None }
         };
         let settings = Arc::new(settings.clone());
-        Ok((Self { settings, keys: Arc::clone(keys), resolvers, name, value }, wildcard_target))
+        let keys = Arc::clone(keys);
+        Ok((
+            Self { settings, keys, resolvers, name, value, sequential_guard: None },
+            wildcard_target,
+        ))
     }
 
     /// Returns this record at the end of the CNAME chain from `target`.
@@ -235,11 +245,11 @@ impl Record {
             return update::send(self, action).await;
         };
         let zone = ZoneGuard::acquire(&path, &self.zone_to_lock().await).await?;
-        let Self { settings, name, value, .. } = self.clone();
+        let Self { settings, name, value, sequential_guard, .. } = self.clone();
         let (_guard, is_active) = program::cancel_on_drop();
-        // The task keeps the zone locked until the change ends, even if the order is cancelled.
+        // The task holds the locks until the change ends, even if the order is cancelled.
         let task = tokio::spawn(async move {
-            let _zone = zone;
+            let _locks = (zone, sequential_guard);
             if let Some(socket) = settings.dns_socket() {
                 return helper::request(socket, action, &name, &value).await;
             }

@@ -4,15 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hsm_certs::{AlternativeName, RemoteKey, ServerNames, Subject, SubjectText};
+use hsm_certs::{AlternativeName, CertificateKind, RemoteKey, ServerNames, Subject, SubjectText};
 use keycore_sync::Backoff;
 use keycore_wire::{AcmePayload, KeyId, PublicKeyReply};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer};
 use serde::Deserialize;
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::account::{Account, field, location};
+use super::attempt_timer::AttemptTimer;
 use super::dns;
 use super::error::{AcmeError, Problem};
 use super::failed_names::FailedNames;
@@ -44,6 +46,9 @@ pub(super) struct OrderFlow<'a> {
     pub(super) challenges: &'a Arc<Challenges>,
     pub(super) settings: &'a AcmeSettings,
     pub(super) names: &'a ServerNames,
+    pub(super) kind: CertificateKind,
+    pub(super) dns_sequential_lock: &'a Arc<Mutex<()>>,
+    pub(super) timer: &'a AttemptTimer,
 }
 
 #[derive(Debug, Deserialize)]
@@ -316,7 +321,13 @@ impl OrderFlow<'_> {
                     self.validate(&pending, failed).await?;
                 }
                 ChallengeKind::Dns01 => {
-                    match dns::Published::add(self.settings, self.keys, name, digest).await {
+                    let guard = if self.settings.dns_sequential {
+                        let lock = Arc::clone(self.dns_sequential_lock);
+                        Some(self.timer.pause(lock.lock_owned()).await)
+                    } else {
+                        None
+                    };
+                    match dns::Published::add(self.settings, self.keys, name, digest, guard).await {
                         Ok(record) => records.push(record),
                         Err(error) => {
                             failed.add(&ordered, error)?;
@@ -437,7 +448,11 @@ impl OrderFlow<'_> {
         failed: &mut FailedNames,
     ) -> Result<(), AcmeError> {
         let validation = self.await_validation(pending);
-        if !failed.is_collecting() {
+        // Classical orders may be waiting for this record's lock.
+        let blocks_classical = self.kind == CertificateKind::PostQuantum
+            && pending.kind == ChallengeKind::Dns01
+            && self.settings.dns_sequential;
+        if !failed.is_collecting() && !blocks_classical {
             return validation.await;
         }
         let name = &pending.ordered;

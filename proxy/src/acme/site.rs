@@ -19,8 +19,9 @@ use keycore_service::proxy_output::{ORDER_FAILED, ORDER_SUCCEEDED};
 use keycore_wire::{AcmeText, KeyLabel, PublicKeyReply, SpkiSha256};
 use time::OffsetDateTime;
 use tokio::sync::{Mutex, Semaphore, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
+use super::attempt_timer::AttemptTimer;
 use super::cluster::{self, OrderClaim};
 use super::directory::DirectoryCache;
 use super::error::AcmeError;
@@ -218,7 +219,7 @@ pub(super) struct AcmeClient {
     /// Held while an account is looked up or registered, since an external account binding may be
     /// valid only once.
     pub(super) registration_lock: Arc<Mutex<()>>,
-    /// Held during an order with `dns-sequential`, since sites may share the one TXT value.
+    /// Held while a record of `dns-sequential` exists, since sites may share the one TXT value.
     pub(super) dns_sequential_lock: Arc<Mutex<()>>,
     /// The warnings about keys that have been logged.
     pub(super) key_warnings: Arc<Mutex<HashSet<String>>>,
@@ -226,6 +227,12 @@ pub(super) struct AcmeClient {
     pub(super) attempt_timeout: Duration,
     pub(super) observed: watch::Sender<Observed>,
     pub(super) account_url: watch::Sender<Option<AcmeText>>,
+}
+
+/// The state that the orders of one attempt share.
+struct Attempt<'a> {
+    failed: FailedNames,
+    timer: &'a AttemptTimer,
 }
 
 /// When a site's next order is to be placed.
@@ -385,13 +392,6 @@ impl AcmeClient {
         schedule: &mut Schedule,
     ) -> Result<(), AcmeError> {
         let mut settings = self.settings_of(site);
-        // A post-quantum order takes this lock only for its authorizations.
-        let _sequential_guard =
-            if settings.dns_sequential && site.kind == CertificateKind::Classical {
-                Some(self.dns_sequential_lock.lock().await)
-            } else {
-                None
-            };
         let started = SystemTime::now();
         let limit = self.attempt_timeout.saturating_add(site.propagation_time(&settings));
         let mut limit = limit.saturating_mul(site.orders_per_dns_queue(&settings));
@@ -406,18 +406,20 @@ impl AcmeClient {
         if progress.order.is_none() {
             progress.omission = None;
         }
+        let timer = AttemptTimer::default();
+        let mut attempt = Attempt { failed, timer: &timer };
         let orders = async {
-            let failed = &mut failed;
-            match self.order_with_any_challenge(site, &mut settings, progress, failed).await {
+            let attempt = &mut attempt;
+            match self.order_with_any_challenge(site, &mut settings, progress, attempt).await {
                 Ok(chain) => Ok(chain),
                 Err(error) => {
                     let subset =
-                        self.order_subset(site, &settings, progress, &at_risk, failed, error);
+                        self.order_subset(site, &settings, progress, &at_risk, attempt, error);
                     Box::pin(subset).await
                 }
             }
         };
-        let outcome = timeout(limit, orders).await.unwrap_or(Err(AcmeError::AttemptTimeout(limit)));
+        let outcome = timer.timeout(limit, orders).await;
         let outcome = match (outcome, progress.omission.clone()) {
             (Ok(chain), Some(omission)) if !site.is_covered_by(&chain) => {
                 Err(self.finish_subset(site, progress, started, &chain, omission))
@@ -569,13 +571,13 @@ impl AcmeClient {
         site: &AcmeSite,
         settings: &mut AcmeSettings,
         progress: &mut Progress,
-        failed: &mut FailedNames,
+        attempt: &mut Attempt<'_>,
     ) -> Result<Chain, AcmeError> {
         if !settings.chooses_challenge() {
-            return self.order(site, settings, progress, failed).await;
+            return self.order(site, settings, progress, attempt).await;
         }
         if !self.observed.borrow().has_plain_listener {
-            return self.order(site, settings, progress, failed).await.map_err(
+            return self.order(site, settings, progress, attempt).await.map_err(
                 |error| match error {
                     AcmeError::ValidationFailed { .. } if error.depends_on_challenge() => {
                         AcmeError::NoOtherChallenge(Box::new(error))
@@ -587,7 +589,7 @@ impl AcmeClient {
         let mut is_repeated = false;
         loop {
             settings.challenge = progress.challenge;
-            let error = match self.order(site, settings, progress, failed).await {
+            let error = match self.order(site, settings, progress, attempt).await {
                 Ok(chain) => return Ok(chain),
                 Err(error) => error,
             };
@@ -615,8 +617,9 @@ impl AcmeClient {
         site: &AcmeSite,
         settings: &AcmeSettings,
         progress: &mut Progress,
-        failed: &mut FailedNames,
+        attempt: &mut Attempt<'_>,
     ) -> Result<Chain, AcmeError> {
+        let failed = &mut attempt.failed;
         failed.clear();
         // Check first that progress can be stored. Otherwise an order or a key would be created and
         // then forgotten.
@@ -634,6 +637,9 @@ impl AcmeClient {
             challenges: &self.challenges,
             settings,
             names: &site.names,
+            kind: site.kind,
+            dns_sequential_lock: &self.dns_sequential_lock,
+            timer: attempt.timer,
         };
         if let Some(order_url) = progress.order() {
             let site = &site.as_ordered(progress);
@@ -688,11 +694,7 @@ impl AcmeClient {
         failed: &mut FailedNames,
     ) -> Result<Chain, AcmeError> {
         let steps = async {
-            let authorization = flow.authorize(url, failed);
-            let order = match site.kind {
-                CertificateKind::Classical => authorization.await?,
-                CertificateKind::PostQuantum => self.in_turn(site, Box::pin(authorization)).await?,
-            };
+            let order = flow.authorize(url, failed).await?;
             if !std::mem::replace(&mut progress.is_finalized, true) {
                 progress.stalls = 0;
                 self.write(site, progress).await?;

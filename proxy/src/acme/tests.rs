@@ -11,6 +11,7 @@ mod keys;
 mod mock_ca;
 mod quirks;
 mod second_host;
+mod sequential;
 mod settings;
 mod shapes;
 mod subsets;

@@ -16,7 +16,10 @@ type Seen = (u64, Option<AccountRecord>);
 
 impl AcmeClient {
     /// Finds or registers the account. `has_ordered` says that this CA has issued to the site.
-    pub(super) async fn open_account(&self, has_ordered: bool) -> Result<Account, AcmeError> {
+    pub(in crate::acme) async fn open_account(
+        &self,
+        has_ordered: bool,
+    ) -> Result<Account, AcmeError> {
         let Self { settings, https, keys, .. } = self;
         let _guard = self.registration_lock.lock().await;
         let directory = self.directory.get(https, &settings.directory).await?;

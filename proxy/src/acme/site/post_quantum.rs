@@ -11,14 +11,13 @@ use hsm_certs::CertificateKind;
 use keycore_sync::lock;
 use time::OffsetDateTime;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{AcmeClient, AcmeSite};
 use crate::acme::adoption::is_wildcard_copy;
 use crate::acme::directory::DirectoryCache;
 use crate::acme::error::AcmeError;
 use crate::acme::https::HttpsClient;
-use crate::acme::order::{Order, VALIDATION_TIMEOUT};
 use crate::acme::order_params::OrderParams;
 use crate::acme::state::{Progress, SiteFiles};
 use crate::acme::storage::Storage;
@@ -89,22 +88,6 @@ impl AcmeClient {
             sleep_until(time).await;
         }
         Some(permit)
-    }
-
-    /// Runs the authorizations of a post-quantum order. With `dns-sequential`, classical orders
-    /// wait meanwhile, so this has a short timeout.
-    pub(super) async fn in_turn(
-        &self,
-        site: &AcmeSite,
-        authorization: impl Future<Output = Result<Order, AcmeError>>,
-    ) -> Result<Order, AcmeError> {
-        let settings = self.settings_of(site);
-        if !settings.dns_sequential {
-            return authorization.await;
-        }
-        let _guard = self.dns_sequential_lock.lock().await;
-        let limit = VALIDATION_TIMEOUT.saturating_add(site.propagation_time(&settings));
-        timeout(limit, authorization).await.unwrap_or(Err(AcmeError::AttemptTimeout(limit)))
     }
 
     /// Returns the first delay after a failed order.

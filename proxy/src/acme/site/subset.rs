@@ -9,9 +9,8 @@ use std::sync::Arc;
 use hsm_certs::{AlternativeName, CertificateKind, ServerNames, name_covers};
 use time::OffsetDateTime;
 
-use super::{AcmeClient, AcmeSite, Schedule};
+use super::{AcmeClient, AcmeSite, Attempt, Schedule};
 use crate::acme::error::AcmeError;
-use crate::acme::failed_names::FailedNames;
 use crate::acme::state::{Omission, Progress};
 use crate::acme::{on_blocking_thread, renewal};
 use crate::certs::chain::Chain;
@@ -81,7 +80,7 @@ impl AcmeClient {
         settings: &AcmeSettings,
         progress: &mut Progress,
         at_risk: &NamesAtRisk,
-        failed: &mut FailedNames,
+        attempt: &mut Attempt<'_>,
         mut error: AcmeError,
     ) -> Result<Chain, AcmeError> {
         let mut omission = Omission {
@@ -91,7 +90,7 @@ impl AcmeClient {
         };
         let mut remaining = site.names.as_slice().to_vec();
         loop {
-            let mut causes = failed.take_names();
+            let mut causes = attempt.failed.take_names();
             // An order that the CA has not given up may still yield its certificate.
             if causes.is_empty() && progress.order.is_none() {
                 causes = refused_names(&error, &at_risk.uncertified);
@@ -108,7 +107,7 @@ impl AcmeClient {
             tracing::warn!(site = &*site.name, %error, omitted, "ordering the site's other names");
             progress.abandon_order();
             progress.omission = Some(omission.clone());
-            error = match self.order(site, settings, progress, failed).await {
+            error = match self.order(site, settings, progress, attempt).await {
                 Ok(chain) => return Ok(chain),
                 Err(error) => error,
             };

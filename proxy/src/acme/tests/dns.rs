@@ -26,7 +26,7 @@ pub(super) fn hook(directory: &Path, script: &str) -> PathBuf {
     path
 }
 
-fn hook_log(directory: &Path) -> Vec<String> {
+pub(super) fn hook_log(directory: &Path) -> Vec<String> {
     let log = std::fs::read_to_string(directory.join("hook.log")).unwrap();
     log.lines().map(|line| line.replace("_acme-challenge.", "")).collect()
 }
@@ -63,27 +63,6 @@ async fn names_are_validated_together_or_sequentially_without_a_check() {
 }
 
 #[tokio::test]
-async fn sequential_orders_of_two_sites_do_not_overlap() {
-    let directory = tempfile::tempdir().unwrap();
-    let program = hook(directory.path(), "");
-    let resolver = mock::start(|_, _| Vec::new()).await;
-    let mut fixture = fixture(program, resolver).await;
-    fixture.client.settings.dns_check = false;
-    fixture.client.settings.dns_sequential = true;
-    let Fixture { client, site, progress, schedule, .. } = &mut fixture;
-    let mut other = progress.clone();
-    let mut other_schedule = crate::acme::site::Schedule::new();
-    let (first, second) = tokio::join!(
-        client.order_with_timeout(site, progress, schedule),
-        client.order_with_timeout(site, &mut other, &mut other_schedule)
-    );
-    first.and(second).unwrap();
-    let log = hook_log(directory.path());
-    let verbs: Vec<_> = log.iter().map(|line| &line[..7]).collect();
-    assert_eq!(verbs, ["present", "cleanup"].repeat(4));
-}
-
-#[tokio::test]
 async fn changes_to_a_zone_do_not_overlap_and_other_zones_do_not_wait() {
     let directory = tempfile::tempdir().unwrap();
     // The first change to a.co.uk hangs until b.co.uk has changed. An overlapping one fails.
@@ -97,7 +76,8 @@ async fn changes_to_a_zone_do_not_overlap_and_other_zones_do_not_wait() {
     let fixture = fixture(hook(directory.path(), script), resolver.await).await;
     let client = &fixture.client;
     let change = async |name| {
-        Published::add(&client.settings, &client.keys, name, [0; 32]).await.unwrap().remove().await;
+        let record = Published::add(&client.settings, &client.keys, name, [0; 32], None);
+        record.await.unwrap().remove().await;
     };
     let other_zone = async {
         while !directory.path().join("hook.a").exists() {
