@@ -67,11 +67,6 @@ pub struct BatchKey {
     kind: BatchKind,
 }
 
-// SAFETY: AWS-LC's keys are not tied to a thread, and its operations on them are thread-safe.
-unsafe impl Send for BatchKey {}
-// SAFETY: as above; nothing modifies the key.
-unsafe impl Sync for BatchKey {}
-
 /// One signature of a batch.
 pub struct BatchInput<'a> {
     /// The key that signs.

@@ -8,7 +8,7 @@ use keycore_wire::SignAlgorithm;
 use zeroize::Zeroizing;
 
 use crate::error::{Failed, check, non_null};
-use crate::key::Key;
+use crate::key::{Key, PrivateKey};
 
 const ED25519_KEY_LEN: usize = 32;
 const ED25519_SIGNATURE_LEN: usize = 64;
@@ -25,14 +25,13 @@ type Init = unsafe extern "C" fn(
     *mut sys::EVP_PKEY,
 ) -> c_int;
 
-/// Signs with a key in PKCS#8. `data` is the algorithm's context, followed by the message.
+/// Signs `data`, which is the algorithm's context, followed by the message.
 pub fn sign_with_context(
-    pkcs8: &[u8],
+    key: &PrivateKey,
     algorithm: SignAlgorithm,
     data: &[u8],
 ) -> Result<Vec<u8>, Failed> {
     let (context, message) = split(algorithm, data)?;
-    let key = Key::parse(pkcs8, sys::EVP_parse_private_key)?;
     let mut signature = vec![0; MAX_SIGNATURE_LEN];
     let out = signature.as_mut_ptr();
     let sign = match algorithm {
@@ -41,7 +40,7 @@ pub fn sign_with_context(
         _ => {
             let mut length = MAX_SIGNATURE_LEN;
             // SAFETY: the operation is initialized, and the lengths are those of the buffers.
-            with_ml_dsa(&key, sys::EVP_DigestSignInit, context, |operation| unsafe {
+            with_ml_dsa(&key.0, sys::EVP_DigestSignInit, context, |operation| unsafe {
                 sys::EVP_DigestSign(
                     operation,
                     out,
@@ -57,8 +56,8 @@ pub fn sign_with_context(
     // AWS-LC's private key is the seed, followed by the public key.
     let mut private = Zeroizing::new(vec![0; 2 * ED25519_KEY_LEN]);
     let (seed, public) = private.split_at_mut(ED25519_KEY_LEN);
-    read_ed25519(&key, sys::EVP_PKEY_get_raw_private_key, seed)?;
-    read_ed25519(&key, sys::EVP_PKEY_get_raw_public_key, public)?;
+    read_ed25519(&key.0, sys::EVP_PKEY_get_raw_private_key, seed)?;
+    read_ed25519(&key.0, sys::EVP_PKEY_get_raw_public_key, public)?;
     // SAFETY: the lengths are those of the slices, and the other buffers are long enough.
     check(unsafe {
         sign(

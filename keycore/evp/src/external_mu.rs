@@ -8,15 +8,14 @@ use keycore_wire::ML_DSA_MU_LEN;
 
 use crate::context::MAX_SIGNATURE_LEN;
 use crate::error::{Failed, check, non_null};
-use crate::key::Key;
+use crate::key::{Key, PrivateKey};
 
-/// Signs `mu` with an ML-DSA key in PKCS#8.
-pub fn sign_mu(pkcs8: &[u8], mu: &[u8; ML_DSA_MU_LEN]) -> Result<Vec<u8>, Failed> {
-    let key = Key::parse(pkcs8, sys::EVP_parse_private_key)?;
+/// Signs `mu` with an ML-DSA key.
+pub fn sign_mu(key: &PrivateKey, mu: &[u8; ML_DSA_MU_LEN]) -> Result<Vec<u8>, Failed> {
     let mut signature = vec![0; MAX_SIGNATURE_LEN];
     let mut length = signature.len();
     // SAFETY: the operation is initialized, and the lengths are those of the buffers.
-    with_operation(&key, sys::EVP_PKEY_sign_init, |operation| unsafe {
+    with_operation(&key.0, sys::EVP_PKEY_sign_init, |operation| unsafe {
         let out = signature.as_mut_ptr();
         sys::EVP_PKEY_sign(operation, out, &raw mut length, mu.as_ptr(), mu.len())
     })?;

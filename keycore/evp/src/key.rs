@@ -11,6 +11,16 @@ use crate::error::{Failed, non_null};
 /// The modulus sizes that aws-lc-rs verifies with, in bits.
 const MODULUS_BITS: RangeInclusive<u32> = 2048..=8192;
 
+/// A parsed private key. It is wiped when it is dropped.
+pub struct PrivateKey(pub(crate) Key);
+
+impl PrivateKey {
+    /// Parses a key in PKCS#8.
+    pub fn from_pkcs8(pkcs8: &[u8]) -> Result<Self, Failed> {
+        Key::parse(pkcs8, sys::EVP_parse_private_key).map(Self)
+    }
+}
+
 /// An owned, non-null key.
 pub(crate) struct Key(*mut sys::EVP_PKEY);
 
@@ -50,6 +60,11 @@ impl Key {
         if MODULUS_BITS.contains(&unsafe { sys::RSA_bits(rsa) }) { Ok(rsa) } else { Err(Failed) }
     }
 }
+
+// SAFETY: AWS-LC's keys are not tied to a thread, and its operations on them are thread-safe.
+unsafe impl Send for Key {}
+// SAFETY: as above; nothing modifies a key after it has been parsed.
+unsafe impl Sync for Key {}
 
 impl Drop for Key {
     fn drop(&mut self) {

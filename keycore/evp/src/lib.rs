@@ -27,6 +27,7 @@ pub use context::{sign_with_context, verify_with_context};
 pub use error::Failed;
 pub use external_mu::{sign_mu, verify_mu};
 pub use hash::{Hasher, digest, hkdf, hmac, shake256};
+pub use key::PrivateKey;
 pub use ml_kem::MlKemKeyPair;
 pub use multi_buffer::{BatchUnavailable, MAX_LANES, MultiBuffer};
 pub use oaep::{oaep_decrypt, oaep_encrypt};

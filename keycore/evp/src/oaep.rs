@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 
 use crate::error::{Failed, check, non_null};
 use crate::hash::function;
-use crate::key::Key;
+use crate::key::{Key, PrivateKey};
 
 /// The type of `EVP_PKEY_encrypt` and `EVP_PKEY_decrypt`.
 type Operation =
@@ -21,14 +21,13 @@ pub fn oaep_encrypt(spki: &[u8], oaep: Oaep<'_>, data: &[u8]) -> Result<Vec<u8>,
     Ok(run(&key, sys::EVP_PKEY_encrypt_init, sys::EVP_PKEY_encrypt, oaep, data)?.to_vec())
 }
 
-/// Decrypts with an RSA key in PKCS#8.
+/// Decrypts with an RSA key.
 pub fn oaep_decrypt(
-    pkcs8: &[u8],
+    key: &PrivateKey,
     oaep: Oaep<'_>,
     data: &[u8],
 ) -> Result<Zeroizing<Vec<u8>>, Failed> {
-    let key = Key::parse(pkcs8, sys::EVP_parse_private_key)?;
-    run(&key, sys::EVP_PKEY_decrypt_init, sys::EVP_PKEY_decrypt, oaep, data)
+    run(&key.0, sys::EVP_PKEY_decrypt_init, sys::EVP_PKEY_decrypt, oaep, data)
 }
 
 fn run(

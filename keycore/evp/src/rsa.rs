@@ -5,13 +5,16 @@ use keycore_wire::SignAlgorithm;
 
 use crate::error::{Failed, check};
 use crate::hash::function;
-use crate::key::Key;
+use crate::key::{Key, PrivateKey};
 
-/// Signs a digest with an RSA key in PKCS#8. The algorithm must be an RSA algorithm.
-pub fn rsa_sign(pkcs8: &[u8], algorithm: SignAlgorithm, digest: &[u8]) -> Result<Vec<u8>, Failed> {
+/// Signs a digest with an RSA key. The algorithm must be an RSA algorithm.
+pub fn rsa_sign(
+    key: &PrivateKey,
+    algorithm: SignAlgorithm,
+    digest: &[u8],
+) -> Result<Vec<u8>, Failed> {
     let [hash, mgf1] = hash_functions(algorithm, digest)?;
-    let key = Key::parse(pkcs8, sys::EVP_parse_private_key)?;
-    let rsa = key.rsa()?;
+    let rsa = key.0.rsa()?;
     // SAFETY: `rsa` is valid while `key` lives.
     let mut signature = vec![0; unsafe { sys::RSA_size(rsa) } as usize];
     let out = signature.as_mut_ptr();

@@ -60,15 +60,14 @@ pub(crate) fn sign(
                 return Err(bad_input(detail));
             }
             let digest = digest(hash, prehashed, data)?;
-            keycore_evp::rsa_sign(&private.to_pkcs8()?, algorithm, &digest).map_err(evp_failed)
+            keycore_evp::rsa_sign(private.evp_key()?, algorithm, &digest).map_err(evp_failed)
         }
         (Material::Private(private), SignAlgorithm::MlDsaMu) => {
-            keycore_evp::sign_mu(&private.to_pkcs8()?, mu(prehashed, data)?).map_err(evp_failed)
+            keycore_evp::sign_mu(private.evp_key()?, mu(prehashed, data)?).map_err(evp_failed)
         }
         (Material::Private(private), _) if algorithm.context_len().is_some() => {
             check_context(algorithm, prehashed, data)?;
-            keycore_evp::sign_with_context(&private.to_pkcs8()?, algorithm, data)
-                .map_err(evp_failed)
+            keycore_evp::sign_with_context(private.evp_key()?, algorithm, data).map_err(evp_failed)
         }
         _ => Err(unsupported_mechanism(key.algorithm(), algorithm)),
     }

@@ -4,7 +4,7 @@
 use std::sync::{Arc, OnceLock};
 
 use aws_lc_rs::encoding::{AsDer, AsRawBytes, Pkcs8V1Der, PqdsaPrivateKeyRaw, PublicKeyX509Der};
-use aws_lc_rs::rsa::KeySize;
+use aws_lc_rs::rsa::{KeySize, PrivateDecryptingKey};
 use aws_lc_rs::signature::{
     self, EcdsaKeyPair, EcdsaSigningAlgorithm, Ed25519KeyPair, KeyPair, PqdsaKeyPair,
     PqdsaSigningAlgorithm, RsaKeyPair,
@@ -21,6 +21,7 @@ use p256::ecdsa::signature::Verifier;
 use p256::ecdsa::{Signature, VerifyingKey};
 use zeroize::Zeroizing;
 
+use crate::crypto::evp_failed;
 use crate::crypto::fault::is_fault_injected;
 use crate::crypto::ml_kem::MlKemKey;
 use crate::crypto::public_key::{Curve, PublicKey, PublicKeyKind};
@@ -43,8 +44,16 @@ pub(crate) const P256_CROSS_CHECK: &str = "cross-check of a new P-256 key";
 pub(crate) struct PrivateKey {
     algorithm: KeyAlgorithm,
     pair: Pair,
-    /// A copy for batches, which is made when it is first needed.
-    batch_key: OnceLock<Option<Arc<BatchKey>>>,
+    copies: Copies,
+}
+
+/// The key in the forms that other interfaces of AWS-LC need. Each is made on first use and kept,
+/// because parsing a key can take longer than using it.
+#[derive(Default)]
+struct Copies {
+    batch: OnceLock<Option<Arc<BatchKey>>>,
+    evp: OnceLock<keycore_evp::PrivateKey>,
+    decrypting: OnceLock<PrivateDecryptingKey>,
 }
 
 /// A key pair of aws-lc-rs.
@@ -81,7 +90,7 @@ impl PrivateKey {
             | KeyAlgorithm::Aes256
             | KeyAlgorithm::GenericSecret(_) => return Err(not_a_pair()),
         };
-        let key = Self { algorithm, pair, batch_key: OnceLock::new() };
+        let key = Self { algorithm, pair, copies: Copies::default() };
         let consistent =
             key.check_consistency().is_ok() && !is_fault_injected(PAIRWISE_CONSISTENCY);
         if consistent { Ok(key) } else { Err(Denial::self_test_failed(PAIRWISE_CONSISTENCY)) }
@@ -144,7 +153,7 @@ impl PrivateKey {
             | KeyAlgorithm::Aes256
             | KeyAlgorithm::GenericSecret(_) => return Err(not_a_pair()),
         };
-        Ok(Self { algorithm, pair, batch_key: OnceLock::new() })
+        Ok(Self { algorithm, pair, copies: Copies::default() })
     }
 
     pub(crate) fn algorithm(&self) -> KeyAlgorithm {
@@ -196,7 +205,25 @@ impl PrivateKey {
             let kind = BatchKind::from_algorithm(self.algorithm)?;
             BatchKey::from_pkcs8(kind, &self.to_pkcs8().ok()?).ok().map(Arc::new)
         };
-        self.batch_key.get_or_init(copy).as_ref()
+        self.copies.batch.get_or_init(copy).as_ref()
+    }
+
+    /// Returns the key in the form for `keycore-evp`.
+    pub(crate) fn evp_key(&self) -> Result<&keycore_evp::PrivateKey, Denial> {
+        if let Some(key) = self.copies.evp.get() {
+            return Ok(key);
+        }
+        let key = keycore_evp::PrivateKey::from_pkcs8(&self.to_pkcs8()?).map_err(evp_failed)?;
+        Ok(self.copies.evp.get_or_init(|| key))
+    }
+
+    /// Returns an RSA key in the form for decryption.
+    pub(crate) fn decrypting_key(&self) -> Result<&PrivateDecryptingKey, Unspecified> {
+        if let Some(key) = self.copies.decrypting.get() {
+            return Ok(key);
+        }
+        let key = PrivateDecryptingKey::from_pkcs8(&self.to_pkcs8()?)?;
+        Ok(self.copies.decrypting.get_or_init(|| key))
     }
 
     /// Returns the key as DER PKCS#8. It is encoded from the key, so nothing else that an imported

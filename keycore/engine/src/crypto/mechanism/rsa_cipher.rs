@@ -1,11 +1,10 @@
 //! RSA encryption.
 
 use aws_lc_rs::encoding::AsDer;
-use aws_lc_rs::error::Unspecified;
 use aws_lc_rs::hmac;
 use aws_lc_rs::rsa::{
     OaepAlgorithm, OaepPrivateDecryptingKey, OaepPublicEncryptingKey, Pkcs1PrivateDecryptingKey,
-    Pkcs1PublicEncryptingKey, PrivateDecryptingKey, PublicEncryptingKey,
+    Pkcs1PublicEncryptingKey, PublicEncryptingKey,
 };
 use keycore_wire::{CipherMechanism, Oaep, Secret};
 use subtle::{ConditionallySelectable, ConstantTimeLess};
@@ -113,8 +112,7 @@ pub(super) fn decrypt(
     data: &[u8],
 ) -> Result<Secret, Denial> {
     require_rsa(key)?;
-    let pkcs8 = key.to_pkcs8()?;
-    let private = PrivateDecryptingKey::from_pkcs8(&pkcs8).map_err(|_| Unspecified)?;
+    let private = key.decrypting_key()?.clone();
     let size = private.key_size_bytes();
     if data.len() != size {
         return Err(decryption_failed());
@@ -129,11 +127,11 @@ pub(super) fn decrypt(
             out.truncate(length);
             Ok(Secret::from(out))
         }
-        Padding::OtherOaep(oaep) => keycore_evp::oaep_decrypt(&pkcs8, oaep, data)
+        Padding::OtherOaep(oaep) => keycore_evp::oaep_decrypt(key.evp_key()?, oaep, data)
             .map(Secret::from)
             .map_err(|_| decryption_failed()),
         Padding::Pkcs1 => {
-            let mut substitute = substitute(&pkcs8, data, size - PKCS1_OVERHEAD);
+            let mut substitute = substitute(&key.to_pkcs8()?, data, size - PKCS1_OVERHEAD);
             let decrypted_len = Pkcs1PrivateDecryptingKey::new(private)?
                 .decrypt(data, &mut out)
                 .map(|plaintext| plaintext.len());
