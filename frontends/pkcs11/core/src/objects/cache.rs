@@ -98,8 +98,12 @@ impl ObjectCache {
         self.remove_matching(|session, _| sessions.contains(&session))
     }
 
-    /// Like [`Self::remove_sessions`], but removes the private objects of all sessions.
+    /// Like [`Self::remove_sessions`], but removes the private objects of all sessions. Also
+    /// zeroizes the hash subkeys, with which tags could be forged after a logout.
     pub(crate) fn remove_private(&mut self) -> (Vec<UniqueId>, Vec<KeyId>) {
+        for key in self.keys.all() {
+            key.hash_subkey.clear();
+        }
         self.remove_matching(|_, object| {
             object.is_none_or(|object| object.attributes.flag(CKA_PRIVATE) == Ok(Some(true)))
         })

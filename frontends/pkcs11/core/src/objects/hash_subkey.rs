@@ -32,4 +32,11 @@ impl HashSubkey {
         }
         Ok(subkey)
     }
+
+    /// Zeroizes the subkey, unless another thread is using it.
+    pub(crate) fn clear(&self) {
+        if let Ok(mut cached) = self.0.try_lock() {
+            *cached = None;
+        }
+    }
 }

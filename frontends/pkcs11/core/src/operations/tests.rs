@@ -26,7 +26,7 @@ use super::{ActiveOperations, Operation, Purpose, SavedStates};
 use crate::fault::Result;
 use crate::mechanism::{Mechanism, MessageParameter, Parameter};
 use crate::module::Module;
-use crate::objects::{Object, SessionObject};
+use crate::objects::{Object, ObjectCache, SessionObject};
 use crate::output::Output;
 use crate::template::Template;
 use crate::vendor::CKM_ML_DSA_EXTERNAL_MU;
@@ -442,6 +442,19 @@ fn gcm_fetches_the_hash_subkey_once_and_asks_for_every_message() {
             let decryption = cipher(engine, Purpose::Decrypt, &gcm(&NONCE)).unwrap();
             assert_eq!(run(engine, decryption, &[&sealed]).unwrap(), message);
         }
+    });
+}
+
+#[test]
+fn a_logout_zeroizes_the_hash_subkey() {
+    with_engine(|engine| {
+        let key = engine.key(KeyAlgorithm::Aes256, Attributes::ENCRYPT);
+        let mut cache = ObjectCache::default();
+        cache.keys.set(Arc::clone(&key));
+        let subkey = |fetched| *key.hash_subkey.get_or_fetch(|| Ok([fetched; 16].into())).unwrap();
+        assert_eq!([subkey(1), subkey(2)], [[1; 16]; 2]);
+        cache.remove_private();
+        assert_eq!(subkey(3), [3; 16]);
     });
 }
 
