@@ -234,7 +234,7 @@ fn chain(shell: impl Fn(&str) -> String) -> Option<Vec<Vec<u8>>> {
         "if command -v bash >/dev/null; then
              bash -c 'exec 3<>/dev/tcp/127.0.0.1/{ENGINE_PORT}; {send} >&3; timeout 2 cat <&3'
          else
-             ({send}; sleep 2) | nc 127.0.0.1 {ENGINE_PORT}
+             ({send}; sleep 2) | busybox nc 127.0.0.1 {ENGINE_PORT}
          fi | base64"
     )));
     let mut unread = &reply[..];
