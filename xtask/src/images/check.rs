@@ -47,8 +47,8 @@ pub(super) fn all(workspace: &Workspace, images: &Path, packages: &Path) -> Resu
     let mut tests = workspace.cargo(&["test", "--workspace", "--test=deploy"]);
     tests.args(["--", "--include-ignored", "--test-threads=1", "--nocapture"]);
     tests.args(["aws::", "chart::", "compose::", "gateway::", "rendering::"]);
-    // They need the programs of that release.
-    tests.args(["--skip", "_of_the_previous_release"]);
+    // They need the programs of an earlier release.
+    tests.args(["--skip", "_of_the_previous_release", "--skip", "the_former_project_upgrades"]);
     tests.env("HSM_E2E_IMAGES", images).env("HSM_E2E_PACKAGES", packages);
     // Not passed as PATH, because changing that may make cargo rebuild dependencies.
     tests.env("HSM_E2E_PATH", path);

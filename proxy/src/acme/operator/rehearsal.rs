@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use hsm_certs::CertificateKind;
 use keycore_wire::{Attribute, Attributes, KeyTemplate, PublicKeyReply};
+use tokio::time::timeout;
 
 use super::Operator;
-use crate::acme::attempt_timer::AttemptTimer;
 use crate::acme::cluster::ClusterHosts;
 use crate::acme::error::AcmeError;
 use crate::acme::failed_names::FailedNames;
@@ -123,9 +123,6 @@ fn order(
             challenges,
             settings,
             names: &site.names,
-            kind: site.kind,
-            dns_sequential_lock: &Arc::default(),
-            timer: &AttemptTimer::default(),
         };
         let steps = async {
             let url = flow.begin(None).await?;
@@ -133,6 +130,6 @@ fn order(
             flow.finalize(&url, &order, key).await?;
             sort_chain(&flow.download(&url, order).await?, &key.spki)
         };
-        flow.timer.timeout(limit, steps).await
+        timeout(limit, steps).await.unwrap_or(Err(AcmeError::AttemptTimeout(limit)))
     })
 }
