@@ -10,6 +10,7 @@ pub(super) mod mock;
 mod program;
 mod query;
 mod queue;
+mod sequential;
 mod tsig;
 mod update;
 
@@ -18,7 +19,6 @@ use std::time::Duration;
 
 use data_encoding::BASE64URL_NOPAD;
 use hsm_certs::DnsName;
-use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep};
 
 use super::error::AcmeError;
@@ -32,6 +32,8 @@ pub(crate) use helper::DnsHelper;
 pub(super) use helper::exposed_token;
 use query::{Canonical, Resolvers, Server, Zone};
 use queue::ZoneGuard;
+use sequential::SequentialGuard;
+pub(super) use sequential::SequentialLock;
 
 /// The interval between queries to a name server that lacks the record.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -75,7 +77,7 @@ struct Record {
     value: String,
     /// The lock of `dns-sequential`. It must outlive a cancelled order until the record is removed,
     /// or the removal could delete the next order's value.
-    sequential_guard: Option<Arc<OwnedMutexGuard<()>>>,
+    sequential_guard: Option<SequentialGuard>,
 }
 
 /// A record that was added. Dropping this removes it in the background.
@@ -83,13 +85,13 @@ pub(super) struct Published(Option<Record>);
 
 impl Published {
     /// Adds the record that validates `name`, which is given without `*.`. `digest` is the SHA-256
-    /// of the key authorization. `guard` is released when the record has been removed.
+    /// of the key authorization. `guard` is kept until the record has been removed.
     pub(super) async fn add(
         settings: &AcmeSettings,
         keys: &Arc<dyn CertificateKeys>,
         name: &str,
         digest: [u8; 32],
-        guard: Option<OwnedMutexGuard<()>>,
+        guard: Option<SequentialGuard>,
     ) -> Result<Self, AcmeError> {
         if !settings.can_update_dns() {
             let reason = "set acme.dns-tsig-key or acme.dns-program, or no record can be created";
@@ -97,7 +99,7 @@ impl Published {
         }
         let value = BASE64URL_NOPAD.encode(&digest);
         let (record, wildcard_target) = Record::locate(settings, keys, name, value).await?;
-        let record = Record { sequential_guard: guard.map(Arc::new), ..record };
+        let record = Record { sequential_guard: guard, ..record };
         match (Self::create(&record).await, wildcard_target) {
             // The name may have a CNAME record of its own after all, which excludes a TXT record.
             (Err(failure), Some(target)) => {
@@ -167,7 +169,8 @@ impl Published {
 
     pub(super) async fn remove(mut self) {
         if let Some(record) = self.0.take() {
-            record.remove().await;
+            // The task finishes the removal even if the order is cancelled.
+            drop(tokio::spawn(record.remove()).await);
         }
     }
 }

@@ -4,18 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hsm_certs::{AlternativeName, CertificateKind, RemoteKey, ServerNames, Subject, SubjectText};
+use hsm_certs::{AlternativeName, RemoteKey, ServerNames, Subject, SubjectText};
 use keycore_sync::Backoff;
 use keycore_wire::{AcmePayload, KeyId, PublicKeyReply};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer};
 use serde::Deserialize;
-use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::account::{Account, field, location};
-use super::attempt_timer::AttemptTimer;
-use super::dns;
+use super::dns::{self, SequentialLock};
 use super::error::{AcmeError, Problem};
 use super::failed_names::FailedNames;
 use super::https::{Reply, or_default};
@@ -46,9 +44,7 @@ pub(super) struct OrderFlow<'a> {
     pub(super) challenges: &'a Arc<Challenges>,
     pub(super) settings: &'a AcmeSettings,
     pub(super) names: &'a ServerNames,
-    pub(super) kind: CertificateKind,
-    pub(super) dns_sequential_lock: &'a Arc<Mutex<()>>,
-    pub(super) timer: &'a AttemptTimer,
+    pub(super) dns_lock: &'a SequentialLock<'a>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -321,12 +317,7 @@ impl OrderFlow<'_> {
                     self.validate(&pending, failed).await?;
                 }
                 ChallengeKind::Dns01 => {
-                    let guard = if self.settings.dns_sequential {
-                        let lock = Arc::clone(self.dns_sequential_lock);
-                        Some(self.timer.pause(lock.lock_owned()).await)
-                    } else {
-                        None
-                    };
+                    let guard = self.dns_lock.guard().await;
                     match dns::Published::add(self.settings, self.keys, name, digest, guard).await {
                         Ok(record) => records.push(record),
                         Err(error) => {
@@ -449,9 +440,8 @@ impl OrderFlow<'_> {
     ) -> Result<(), AcmeError> {
         let validation = self.await_validation(pending);
         // Classical orders may be waiting for this record's lock.
-        let blocks_classical = self.kind == CertificateKind::PostQuantum
-            && pending.kind == ChallengeKind::Dns01
-            && self.settings.dns_sequential;
+        let blocks_classical = matches!(self.dns_lock, SequentialLock::PerRecord { .. })
+            && pending.kind == ChallengeKind::Dns01;
         if !failed.is_collecting() && !blocks_classical {
             return validation.await;
         }

@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use super::attempt_timer::AttemptTimer;
 use super::cluster::{self, OrderClaim};
 use super::directory::DirectoryCache;
+use super::dns::SequentialLock;
 use super::error::AcmeError;
 use super::failed_names::FailedNames;
 use super::https::HttpsClient;
@@ -163,13 +164,16 @@ impl AcmeSite {
 
     /// Returns how many orders may take turns at `dns-program`, which makes each that much slower.
     fn orders_per_dns_queue(&self, settings: &AcmeSettings) -> u32 {
-        let uses_dns = settings.challenge() == ChallengeKind::Dns01
-            || self.hosts.iter().any(|host| host.as_str().starts_with('*'));
-        if uses_dns && settings.dns_program.is_some() && !settings.dns_sequential {
+        if self.uses_dns(settings) && settings.dns_program.is_some() && !settings.dns_sequential {
             u32::try_from(MAX_CONCURRENT_ORDERS).unwrap_or(u32::MAX)
         } else {
             1
         }
+    }
+
+    fn uses_dns(&self, settings: &AcmeSettings) -> bool {
+        settings.challenge() == ChallengeKind::Dns01
+            || self.hosts.iter().any(|host| host.as_str().starts_with('*'))
     }
 
     /// Returns the usual label of a new key of the site.
@@ -219,7 +223,7 @@ pub(super) struct AcmeClient {
     /// Held while an account is looked up or registered, since an external account binding may be
     /// valid only once.
     pub(super) registration_lock: Arc<Mutex<()>>,
-    /// Held while a record of `dns-sequential` exists, since sites may share the one TXT value.
+    /// See [`SequentialLock`].
     pub(super) dns_sequential_lock: Arc<Mutex<()>>,
     /// The warnings about keys that have been logged.
     pub(super) key_warnings: Arc<Mutex<HashSet<String>>>,
@@ -232,7 +236,7 @@ pub(super) struct AcmeClient {
 /// The state that the orders of one attempt share.
 struct Attempt<'a> {
     failed: FailedNames,
-    timer: &'a AttemptTimer,
+    dns_lock: SequentialLock<'a>,
 }
 
 /// When a site's next order is to be placed.
@@ -392,6 +396,15 @@ impl AcmeClient {
         schedule: &mut Schedule,
     ) -> Result<(), AcmeError> {
         let mut settings = self.settings_of(site);
+        let timer = AttemptTimer::default();
+        let lock = &self.dns_sequential_lock;
+        let dns_lock = match site.kind {
+            _ if !settings.dns_sequential || !site.uses_dns(&settings) => SequentialLock::Unused,
+            CertificateKind::Classical => {
+                SequentialLock::Held(Arc::new(Arc::clone(lock).lock_owned().await))
+            }
+            CertificateKind::PostQuantum => SequentialLock::PerRecord { lock, timer: &timer },
+        };
         let started = SystemTime::now();
         let limit = self.attempt_timeout.saturating_add(site.propagation_time(&settings));
         let mut limit = limit.saturating_mul(site.orders_per_dns_queue(&settings));
@@ -406,8 +419,7 @@ impl AcmeClient {
         if progress.order.is_none() {
             progress.omission = None;
         }
-        let timer = AttemptTimer::default();
-        let mut attempt = Attempt { failed, timer: &timer };
+        let mut attempt = Attempt { failed, dns_lock };
         let orders = async {
             let attempt = &mut attempt;
             match self.order_with_any_challenge(site, &mut settings, progress, attempt).await {
@@ -637,9 +649,7 @@ impl AcmeClient {
             challenges: &self.challenges,
             settings,
             names: &site.names,
-            kind: site.kind,
-            dns_sequential_lock: &self.dns_sequential_lock,
-            timer: attempt.timer,
+            dns_lock: &attempt.dns_lock,
         };
         if let Some(order_url) = progress.order() {
             let site = &site.as_ordered(progress);

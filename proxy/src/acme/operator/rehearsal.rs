@@ -9,6 +9,7 @@ use tokio::time::timeout;
 
 use super::Operator;
 use crate::acme::cluster::ClusterHosts;
+use crate::acme::dns::SequentialLock;
 use crate::acme::error::AcmeError;
 use crate::acme::failed_names::FailedNames;
 use crate::acme::order::OrderFlow;
@@ -123,6 +124,7 @@ fn order(
             challenges,
             settings,
             names: &site.names,
+            dns_lock: &SequentialLock::Unused,
         };
         let steps = async {
             let url = flow.begin(None).await?;

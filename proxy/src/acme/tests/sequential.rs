@@ -4,13 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hsm_certs::CertificateKind;
 use tokio::time::{self, timeout};
 
 use super::dns::{hook, hook_log};
 use super::fixture::{DAY, Fixture, TEST_TIMEOUT, on_path};
 use super::mock_ca::{CaRequest, CaResponse, GoodCa};
 use crate::acme::attempt_timer::AttemptTimer;
+use crate::acme::dns::SequentialLock;
 use crate::acme::error::AcmeError;
 use crate::acme::failed_names::FailedNames;
 use crate::acme::order::{OrderFlow, VALIDATION_TIMEOUT};
@@ -18,7 +18,7 @@ use crate::acme::site::ATTEMPT_TIMEOUT;
 use crate::config::ChallengeKind;
 
 #[tokio::test]
-async fn the_records_of_two_sites_do_not_overlap() {
+async fn the_orders_of_two_sites_do_not_overlap() {
     let directory = tempfile::tempdir().unwrap();
     let program = hook(directory.path(), "");
     let mut first = fixture(&program, |_, _| None).await;
@@ -26,24 +26,25 @@ async fn the_records_of_two_sites_do_not_overlap() {
     second.client.dns_sequential_lock = Arc::clone(&first.client.dns_sequential_lock);
     let (first, second) = tokio::join!(order(&mut first), order(&mut second));
     first.and(second).unwrap();
-    let log = hook_log(directory.path());
-    let verbs: Vec<_> = log.iter().map(|line| &line[..7]).collect();
-    assert_eq!(verbs, ["present", "cleanup"].repeat(4));
+    let one_order =
+        ["present a.example.", "cleanup a.example.", "present b.example.", "cleanup b.example."];
+    assert_eq!(hook_log(directory.path()), one_order.repeat(2));
 }
 
 #[tokio::test]
-async fn waiting_for_another_order_does_not_use_up_the_timeout() {
+async fn a_post_quantum_order_waits_without_using_up_its_timeout() {
     let directory = tempfile::tempdir().unwrap();
-    let mut fixture = fixture(&hook(directory.path(), ""), |_, _| None).await;
-    let lock = Arc::clone(&fixture.client.dns_sequential_lock);
+    let fixture = fixture(&hook(directory.path(), ""), |_, _| None).await;
+    let lock = &fixture.client.dns_sequential_lock;
     let guard = lock.lock().await;
-    let references = Arc::strong_count(&lock);
+    let references = Arc::strong_count(lock);
     let other_order = async {
-        until(|| Arc::strong_count(&lock) > references).await;
+        until(|| Arc::strong_count(lock) > references).await;
         advance(ATTEMPT_TIMEOUT * 10).await;
         drop(guard);
     };
-    tokio::join!(order(&mut fixture), other_order).0.unwrap();
+    tokio::join!(authorize_per_record(&fixture), other_order).0.unwrap();
+    assert_eq!(hook_log(directory.path()).len(), 4);
 }
 
 #[tokio::test]
@@ -57,18 +58,30 @@ async fn an_order_without_a_dns_challenge_does_not_wait() {
 
 #[tokio::test]
 async fn a_cancelled_order_holds_the_lock_until_its_record_is_removed() {
-    let directory = tempfile::tempdir().unwrap();
-    let script = r#"[ $1 = present ] || until [ -e "$0.end" ]; do sleep 0.05; done"#;
-    let mut fixture = fixture(&hook(directory.path(), script), never_validating()).await;
-    let lock = Arc::clone(&fixture.client.dns_sequential_lock);
-    tokio::select! {
-        outcome = order(&mut fixture) => panic!("{outcome:?}"),
-        () = until(|| directory.path().join("hook.log").exists()) => {}
+    let script = r#"[ $1 = present ] || until [ -e "$0.end" ]; do sleep 0.05; done
+        touch "$0.$1""#;
+    for is_cleaning_up in [false, true] {
+        let directory = tempfile::tempdir().unwrap();
+        let program = hook(directory.path(), script);
+        let mut fixture = if is_cleaning_up {
+            fixture(&program, |_, _| None).await
+        } else {
+            fixture(&program, never_validating()).await
+        };
+        let lock = Arc::clone(&fixture.client.dns_sequential_lock);
+        let has_finished = |verb: &str| program.with_extension(verb).exists();
+        let has_begun_cleanup = || has_finished("present") && hook_log(directory.path()).len() == 2;
+        let is_time = || if is_cleaning_up { has_begun_cleanup() } else { has_finished("present") };
+        tokio::select! {
+            outcome = order(&mut fixture) => panic!("{outcome:?}"),
+            () = until(is_time) => {}
+        }
+        until(has_begun_cleanup).await;
+        assert!(lock.try_lock().is_err());
+        std::fs::write(program.with_extension("end"), "").unwrap();
+        drop(timeout(TEST_TIMEOUT, lock.lock()).await.unwrap());
+        assert!(has_finished("cleanup"));
     }
-    until(|| hook_log(directory.path()).iter().any(|line| line == "cleanup a.example.")).await;
-    assert!(lock.try_lock().is_err());
-    std::fs::write(directory.path().join("hook.end"), "").unwrap();
-    drop(timeout(TEST_TIMEOUT, lock.lock()).await.unwrap());
 }
 
 #[tokio::test]
@@ -81,28 +94,15 @@ async fn a_post_quantum_order_gives_up_the_lock_if_a_validation_hangs() {
         never_validating(good_ca, request)
     };
     let fixture = fixture(&hook(directory.path(), ""), respond).await.with_request_timeout(DAY);
-    let client = &fixture.client;
-    let flow = OrderFlow {
-        account: &client.open_account(false).await.unwrap(),
-        keys: &client.keys,
-        challenges: &client.challenges,
-        settings: &client.settings,
-        names: &fixture.site.names,
-        kind: CertificateKind::PostQuantum,
-        dns_sequential_lock: &client.dns_sequential_lock,
-        timer: &AttemptTimer::default(),
-    };
-    let url = flow.begin(None).await.unwrap();
     let time_passes = async {
         is_validating.wait_for(|it| *it).await.unwrap();
         advance(VALIDATION_TIMEOUT).await;
     };
-    let failed = &mut FailedNames::default();
-    let both = async { tokio::join!(flow.authorize(&url, failed), time_passes).0 };
+    let both = async { tokio::join!(authorize_per_record(&fixture), time_passes).0 };
     let outcome = timeout(VALIDATION_TIMEOUT + TEST_TIMEOUT, both).await.unwrap();
     assert!(matches!(outcome, Err(AcmeError::ValidationTimeout { .. })), "{outcome:?}");
     assert_eq!(hook_log(directory.path()), ["present a.example.", "cleanup a.example."]);
-    assert!(client.dns_sequential_lock.try_lock().is_ok());
+    assert!(fixture.client.dns_sequential_lock.try_lock().is_ok());
 }
 
 async fn fixture(
@@ -129,6 +129,23 @@ fn never_validating() -> impl Fn(&GoodCa, &CaRequest) -> Option<CaResponse> + Se
 async fn order(fixture: &mut Fixture) -> Result<(), AcmeError> {
     let Fixture { client, site, progress, schedule, .. } = fixture;
     client.order_with_timeout(site, progress, schedule).await
+}
+
+/// Authorizes an order with the lock of a post-quantum one. `MemoryKeys` has no ML-DSA.
+async fn authorize_per_record(fixture: &Fixture) -> Result<(), AcmeError> {
+    let client = &fixture.client;
+    let timer = &AttemptTimer::default();
+    let flow = OrderFlow {
+        account: &client.open_account(false).await?,
+        keys: &client.keys,
+        challenges: &client.challenges,
+        settings: &client.settings,
+        names: &fixture.site.names,
+        dns_lock: &SequentialLock::PerRecord { lock: &client.dns_sequential_lock, timer },
+    };
+    let url = flow.begin(None).await?;
+    let failed = &mut FailedNames::default();
+    timer.timeout(ATTEMPT_TIMEOUT, flow.authorize(&url, failed)).await.map(drop)
 }
 
 async fn until(is_done: impl Fn() -> bool) {
