@@ -98,11 +98,12 @@ END
 enable_the_controller() {
     helm upgrade hsm deploy/chart --reuse-values \
         --set gateway.enabled=true,gateway.proxy.replicas=1
+    label=www-1-$(printf www.example.org | sha256sum | cut -c-8)
     # shellcheck disable=SC2016
     kubectl exec hsm-engine-0 -- sh -ec '
         web() { hsm --user web --password-file /tmp/web "$@"; }
-        web object show "www-1-$(printf www.example.org | sha256sum | cut -c-8)" --out /tmp/www.pem
-        web site add --cert /tmp/www.pem'
+        web object show "$1" --out /tmp/www.pem
+        web site add --cert /tmp/www.pem' sh "$label"
 }
 
 create_the_gateway() {
