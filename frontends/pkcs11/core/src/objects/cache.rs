@@ -159,6 +159,16 @@ impl ListEntry for Key {
     fn is_permanent(&self) -> bool {
         self.attributes().has(Attribute::Token)
     }
+
+    /// Keeps the hash subkey, so that a logout also reaches the operations that have the old entry.
+    fn replacing(mut self: Arc<Self>, old: &Self) -> Arc<Self> {
+        Arc::make_mut(&mut self).hash_subkey = old.hash_subkey.clone();
+        self
+    }
+
+    fn wipe(&self) {
+        self.hash_subkey.clear();
+    }
 }
 
 impl ListEntry for ObjectInfo {

@@ -39,6 +39,14 @@ pub(crate) trait ListEntry {
 
     /// Whether engines list this entry. They don't list session keys.
     fn is_permanent(&self) -> bool;
+
+    /// Returns the entry to cache in place of `_old`, which has the same id.
+    fn replacing(self: Arc<Self>, _old: &Self) -> Arc<Self> {
+        self
+    }
+
+    /// Zeroizes the cached secrets of a deleted entry, which an operation may still have.
+    fn wipe(&self) {}
 }
 
 /// Selects the entries of a query.
@@ -153,7 +161,7 @@ impl<T: ListEntry> CachedList<T> {
     /// Removes a deleted entry, and returns it if it was cached.
     pub(crate) fn remove(&mut self, id: T::Id) -> Option<Arc<T>> {
         self.record_change(id);
-        self.take(id)
+        self.take(id).inspect(|entry| entry.wipe())
     }
 
     /// Returns the query that brings the cache up to date. Returns `None` if the cache was
@@ -193,6 +201,9 @@ impl<T: ListEntry> CachedList<T> {
             });
             let missing: Vec<_> = missing.map(|entry| entry.id()).collect();
             deleted.extend(missing.into_iter().filter_map(|id| self.take(id)));
+            for entry in &deleted {
+                entry.wipe();
+            }
         }
         for entry in entries {
             if !self.is_changed_since(query, entry.id()) {
@@ -227,7 +238,10 @@ impl<T: ListEntry> CachedList<T> {
 
     fn put(&mut self, entry: Arc<T>) {
         let id = entry.id();
-        self.take(id);
+        let entry = match self.take(id) {
+            Some(old) => entry.replacing(&old),
+            None => entry,
+        };
         for name in distinct(entry.given_id(), entry.public_id()) {
             self.by_id.entry(name.into()).or_default().push(id);
         }

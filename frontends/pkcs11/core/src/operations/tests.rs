@@ -455,6 +455,16 @@ fn a_logout_zeroizes_the_hash_subkey() {
         assert_eq!([subkey(1), subkey(2)], [[1; 16]; 2]);
         cache.remove_private();
         assert_eq!(subkey(3), [3; 16]);
+
+        // An operation may still have a key that a refresh has replaced.
+        cache.keys.set(engine.key(KeyAlgorithm::Aes256, Attributes::ENCRYPT));
+        assert_eq!(subkey(4), [3; 16]);
+        cache.remove_private();
+        assert_eq!(subkey(5), [5; 16]);
+
+        // A later logout would not find a deleted key.
+        cache.keys.remove(key.info.id);
+        assert_eq!(subkey(6), [6; 16]);
     });
 }
 
