@@ -91,10 +91,11 @@ impl Token {
         };
         util(&["--init-token", "--free", "--label", "bench", "--so-pin", PIN, "--pin", PIN])?;
         let certificates = settings.certificates.usable_with(PostQuantum::None);
-        for (certificate, id) in certificates.zip(["01", "02"]) {
+        for (index, certificate) in certificates.enumerate() {
+            let id = format!("{:02x}", index + 1);
             let key = certificate.key.display().to_string();
             let import = ["--import", &key, "--token", "bench", "--pin", PIN];
-            util(&[&import[..], &["--label", certificate.site.label(), "--id", id]].concat())?;
+            util(&[&import[..], &["--label", certificate.site.label(), "--id", &id]].concat())?;
         }
         let environment = vec![("SOFTHSM2_CONF".to_owned(), config)];
         let mut token = Self { library, environment, label: "bench", pin: PIN, engines: None };
