@@ -74,6 +74,8 @@ struct Load {
     chunks: usize,
     /// How many uploads the upstream reads at a time.
     readers: usize,
+    /// Whether to find the peaks of memory. That reads all of the machine's sockets, which is slow.
+    is_measured: bool,
 }
 
 const LOAD: Load = Load {
@@ -85,6 +87,7 @@ const LOAD: Load = Load {
     streams: 100,
     chunks: 32,
     readers: 1000,
+    is_measured: false,
 };
 
 #[derive(Debug)]
@@ -92,7 +95,7 @@ struct Outcome {
     /// The others got 503.
     arrived: usize,
     has_finding: bool,
-    /// The peak of the proxy's heap and stacks, and of its sockets' buffers.
+    /// The peak of the proxy's heap and stacks, and of its sockets' buffers. Zero unless measured.
     peak_mib: u64,
     /// The same without the sockets.
     process_peak_mib: u64,
@@ -220,7 +223,7 @@ fn a_thousand_waiting_uploads_stay_within_the_memory_limit() {
             ] {
                 let streams = 1000 / connections;
                 let load = Load { memory_mib, is_buffered, protocol, upstream, chunks: 64, ..LOAD };
-                let load = Load { connections, streams, ..load };
+                let load = Load { connections, streams, is_measured: true, ..load };
                 let outcome = run(&stack, load);
                 let expected = if is_buffered { 1000 } else { 200 };
                 // As the manual states, 1,000 requests at once may need more than 64 MiB.
@@ -290,7 +293,7 @@ fn run(stack: &Stack, load: Load) -> Outcome {
     });
     let mut peak_kib = 0;
     let mut process_peak_kib = 0;
-    while !clients.is_finished() {
+    while load.is_measured && !clients.is_finished() {
         let process_kib = anonymous_kib(pid);
         process_peak_kib = process_peak_kib.max(process_kib);
         peak_kib = peak_kib.max(process_kib + socket_kib(address, upstream));
