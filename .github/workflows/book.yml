@@ -1,4 +1,4 @@
-# Builds the manual, and publishes it once Pages is enabled: see "Releases" in CONTRIBUTING.md.
+# Builds the manual, and publishes it once Pages is enabled: see docs/internals/releases.md.
 name: Book
 on:
   push:

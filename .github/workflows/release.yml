@@ -1,4 +1,4 @@
-# Publishes a tag. "Releases" in CONTRIBUTING.md lists the steps that remain for the owner.
+# Publishes a tag. docs/internals/releases.md lists the steps that remain for the owner.
 name: Release
 on:
   push:

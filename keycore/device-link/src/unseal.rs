@@ -61,7 +61,7 @@ pub(crate) fn old_key_note(path: &Path) -> Option<String> {
         format!(
             "keys that are no longer recommended: the unsealing key {} (rsa-{}). If the device \
              supports a stronger key, see \"Replace an RSA-2048 unseal key\" in \
-             docs/auto-unseal.md",
+             docs/older-data.md",
             printable(key),
             8 * wrapped.ciphertext.len()
         )

@@ -119,8 +119,8 @@ impl Tls {
             return None;
         }
         Some(format!(
-            "keys that are no longer recommended: {}. See \"Migrate an installation\" in \
-             docs/post-quantum.md",
+            "keys that are no longer recommended: {}. See \"Replace classical keys\" in \
+             docs/older-data.md",
             names.join(", ")
         ))
     }

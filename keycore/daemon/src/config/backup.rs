@@ -37,7 +37,7 @@ impl BackupConfig {
             IdentityType::X25519 => Some(
                 "backups are encrypted with X25519 alone, which is no longer recommended: replace \
                  backup.recipients with post-quantum ones from `hsm backup keygen --out FILE`, as \
-                 in docs/backup.md",
+                 in docs/older-data.md",
             ),
         }
     }

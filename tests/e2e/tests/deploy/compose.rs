@@ -12,7 +12,7 @@ use crate::docker::{Docker, PAGE, get};
 use crate::internal_certificates::old_keys;
 
 const MANUAL: &str = include_str!("../../../../docs/docker.md");
-const UPGRADE: &str = include_str!("../../../../CHANGELOG.md");
+const UPGRADE: &str = include_str!("../../../../docs/older-data.md");
 const RELEASED: &str = include_str!("../released/compose-0.2.0.yaml");
 
 const DOCKERFILE: &str = include_str!("../../../../docker/Dockerfile");
@@ -347,7 +347,7 @@ fn volumes_of_the_released_file_keep_working() {
 
     fs::write(&file, current).unwrap();
     assert_ne!(docker.try_run(UP).code, Some(0));
-    follow_section(&docker, "### The former Compose project name");
+    follow_section(&docker, "## The former Compose project name");
     assert_eq!(docker.await_page("www.example.org"), certificate);
 
     // A secret that is missing is not replaced.
@@ -439,7 +439,7 @@ fn an_installation_of_the_former_project_upgrades_with_its_keys() {
     check_out(&docker, &docker.sandbox.directory().join("current"));
     assert_ne!(docker.try_run(UP).code, Some(0));
     assert_eq!(docker.await_page("localhost"), certificate);
-    follow_section(&docker, "### The former Compose project name");
+    follow_section(&docker, "## The former Compose project name");
     assert!(version().contains(env!("CARGO_PKG_VERSION")));
     assert_eq!(docker.await_page("localhost"), certificate);
     // A renewal needs the passwords and the CA's key.
