@@ -396,7 +396,7 @@ impl Setup {
         }
         let program = program::find("hsm-proxy")?;
         let remote = &match self.join.as_deref().zip(file) {
-            Some((path, file)) => Remote::from_join_file(path, file, &program, timeout, report)?,
+            Some((path, file)) => Remote::from_join_file(path, file, timeout, report)?,
             None => Remote::from_installed(timeout, report)?,
         };
         let answers = self.answers(&program, interview::Engines::Remote, report)?;

@@ -3,14 +3,14 @@
 //! Each is a record of the store, so any key machine can change the list, and all obey it.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hsm_certs::{Certificate, ClientKey, ClientKeyType, DnsName};
 use keycore_client::blocking::Client;
 use keycore_files::printable;
 use keycore_wire::{
     AdmitClient, CertificateSha256, ClientInfo, ClientName, ClientPage, ClusterInfo, ClusterState,
-    ListClients, ListMachines, MachineList, RefusalCode, RemoveClient, RequireAdmission, UserName,
+    ListClients, ListMachines, RefusalCode, RemoveClient, RequireAdmission, UserName,
 };
 
 use super::anchor::{self, Anchor};
@@ -22,13 +22,10 @@ use super::join_file::JoinFile;
 use super::key_answers::{KeyAnswers, SAVED_KEY_ANSWERS};
 use super::trust::Kind;
 use super::{client_directory, files, proxy};
-use crate::connection::UserClient;
 use crate::error::CliError;
 use crate::output::Output;
 use crate::recovery::TicketKeys;
-use crate::{file, machines, wait};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+use crate::{file, wait};
 
 pub(super) struct Clients<'a> {
     settings: &'a Settings,
@@ -120,7 +117,7 @@ impl<'a> Clients<'a> {
         };
         self.admit(&client, &certificate, &user, &list)
             .map_err(|error| not_changed(&format!("{name} is NOT admitted yet"), &error))?;
-        for machine in self.anchor.as_user(|engine| wait::lagging(engine, self.anchor.timeout))? {
+        for machine in self.lagging()? {
             report.warn(format_args!("{name} is admitted later by {machine}"));
         }
         if is_printed {
@@ -150,7 +147,7 @@ impl<'a> Clients<'a> {
             }
             removed => removed.map_err(not_removed)?,
         };
-        let completed = self.anchor.as_user(|engine| self.unconfirmed(engine)).and_then(|rest| {
+        let completed = self.lagging().and_then(|rest| {
             // Until now, the machine could have fetched the new keys from a lagging engine.
             self.replace_ticket_keys(&request)?;
             Ok(rest)
@@ -167,8 +164,8 @@ impl<'a> Clients<'a> {
                      {}",
                     unconfirmed.join("; ")
                 ),
-                "start, reconnect or upgrade them, then run this command again. Switch off a key \
-                 machine that stays isolated, because it still signs",
+                "start or reconnect them, then run this command again. Switch off a key machine \
+                 that stays isolated, because it still signs",
             ));
         }
         self.finish(&format!(
@@ -179,19 +176,19 @@ impl<'a> Clients<'a> {
 
     /// Warns of each key machine that may still admit web machines that are not on the list.
     pub(super) fn warn_of_unconfirmed(&self) -> Result<(), CliError> {
-        for machine in self.anchor.as_user(|engine| self.unconfirmed(engine))? {
+        for machine in self.lagging()? {
             self.anchor.report.warn(format_args!("a removed web machine may still use {machine}"));
         }
         Ok(())
     }
 
-    /// Fails unless every key machine is upgraded and has applied all changes.
+    /// Fails unless every key machine has applied all changes.
     pub(super) fn check_all_are_current(&self) -> Result<(), CliError> {
-        let unconfirmed = self.anchor.as_user(|engine| self.unconfirmed(engine))?;
+        let unconfirmed = self.lagging()?;
         if unconfirmed.is_empty() {
             return Ok(());
         }
-        let advice = "start, reconnect or upgrade them, then run this command again";
+        let advice = "start or reconnect them, then run this command again";
         Err(CliError::setup(CliError::TEMPORARY, unconfirmed.join("; "), advice))
     }
 
@@ -266,22 +263,9 @@ impl<'a> Clients<'a> {
         })
     }
 
-    /// Waits for the last change, and returns the engines or machines that may not obey it.
-    fn unconfirmed(&self, engine: &UserClient) -> Result<Vec<String>, CliError> {
-        let lagging = wait::lagging(engine, self.anchor.timeout)?;
-        if !lagging.is_empty() {
-            return Ok(lagging);
-        }
-        // A machine confirms within seconds after it has joined, or after the list was imported.
-        let started = Instant::now();
-        loop {
-            let enforced_by = engine.call(&ListClients { after: None })?.enforced_by;
-            let outdated = outdated(&engine.call(&ListMachines)?, &enforced_by.unwrap_or_default());
-            if outdated.is_empty() || started.elapsed() >= self.anchor.timeout {
-                return Ok(outdated);
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
+    /// Waits for the last change, and returns the engines or machines that have not applied it.
+    fn lagging(&self) -> Result<Vec<String>, CliError> {
+        self.anchor.as_user(|engine| wait::lagging(engine, self.anchor.timeout))
     }
 
     /// Deletes the keys of session tickets, and has the other web machines fetch new ones.
@@ -312,14 +296,7 @@ impl<'a> Clients<'a> {
 
 /// Returns all pages of the list as one.
 pub(super) fn list(client: &mut Client) -> Result<ClientPage, CliError> {
-    let mut all = match client.call(&ListClients { after: None }).map_err(CliError::from) {
-        Err(error) if error.is_refusal(RefusalCode::UnknownOperation) => {
-            let problem = "the running engines are older than this command";
-            let advice = "upgrade them as in docs/upgrade.md, and run this command again";
-            return Err(CliError::setup(CliError::TEMPORARY, problem, advice));
-        }
-        page => page?,
-    };
+    let mut all = client.call(&ListClients { after: None })?;
     while all.more {
         let after = all.clients.last().map(|last| last.certificate);
         let page = client.call(&ListClients { after })?;
@@ -332,10 +309,7 @@ pub(super) fn list(client: &mut Client) -> Result<ClientPage, CliError> {
 /// Returns whether the running engines obey the store's list, whatever `allow-clients` says.
 pub(super) fn are_recorded(settings: &Settings, timeout: Duration) -> Result<bool, CliError> {
     let mut client = connect_unsealed(settings.sockets(), timeout)?;
-    match client.call(&ListClients { after: None }).map_err(CliError::from) {
-        Err(error) if error.is_refusal(RefusalCode::UnknownOperation) => Ok(false),
-        list => Ok(list?.enforced_by.is_some()),
-    }
+    Ok(client.call(&ListClients { after: None })?.enforced_by.is_some())
 }
 
 fn connect_unsealed(sockets: &Path, timeout: Duration) -> Result<Client, CliError> {
@@ -345,20 +319,6 @@ fn connect_unsealed(sockets: &Path, timeout: Duration) -> Result<Client, CliErro
         return Err(CliError::setup(CliError::REFUSED, "the engines are sealed", advice));
     }
     Ok(client)
-}
-
-/// Describes the key machines that have not confirmed that they obey the list.
-pub(super) fn outdated(cluster: &MachineList, enforced_by: &[u16]) -> Vec<String> {
-    let mut outdated = Vec::new();
-    for machine in &cluster.machines {
-        if !machine.has_left() && !enforced_by.contains(&machine.machine) {
-            outdated.push(format!(
-                "{}: it has not confirmed the list of web machines, which engines of 0.7.0 ignore",
-                machines::describe(machine)
-            ));
-        }
-    }
-    outdated
 }
 
 /// Returns the user as whom web machines log in. Only the first key machine may have a proxy's

@@ -15,7 +15,7 @@ use super::anchor::TLS_NAME;
 use super::certificate::read_chain;
 use super::engines::Settings;
 use super::join_file::{JoinFile, damaged};
-use super::program::{RETRY_ADVICE, command, has_systemd, query, run};
+use super::program::{command, has_systemd, query, run};
 use super::report::Report;
 use super::saved::Scratch;
 use super::service::{ENGINE_CONFIGURATION, PROXY_CONFIGURATION};
@@ -42,7 +42,7 @@ pub(super) struct Remote {
     /// The engines that have answered.
     pub(super) endpoints: Vec<Endpoint>,
     pub(super) user: UserName,
-    /// Only engines that lack this machine's record need one, as those of 0.7.0 do.
+    /// Only engines that lack this machine's record need one, until the import of their list.
     password: Option<Secret>,
 }
 
@@ -56,7 +56,6 @@ impl Remote {
     pub(super) fn from_join_file(
         path: &Path,
         file: &JoinFile,
-        proxy_program: &Path,
         timeout: Duration,
         report: &Report,
     ) -> Result<Self, CliError> {
@@ -75,7 +74,7 @@ impl Remote {
             .prove(path, timeout, report)?;
         let installed = Path::new(DIRECTORY).join(TRUST_ANCHOR);
         if files::exists(&installed) && read_chain(&installed)?.der() != file.trust_anchor.der() {
-            remote.check_may_change_anchor(proxy_program, timeout)?;
+            remote.check_may_change_anchor(timeout)?;
         }
         Ok(remote)
     }
@@ -141,7 +140,7 @@ impl Remote {
     }
 
     /// Fails unless these engines are the ones that this machine has joined with another anchor.
-    fn check_may_change_anchor(&self, proxy: &Path, timeout: Duration) -> Result<(), CliError> {
+    fn check_may_change_anchor(&self, timeout: Duration) -> Result<(), CliError> {
         let list = clients::list(&mut Client::connect(&self.endpoints, timeout)?)?;
         if Self::installed_record(&list.clients)?.is_none() {
             return Err(CliError::setup(
@@ -151,15 +150,6 @@ impl Remote {
                     "if these engines were restored from their backup, or to give up those keys, \
                      remove {DIRECTORY}, and run this command again"
                 ),
-            ));
-        }
-        // An older proxy does not name its anchor, and would be offered the previous one.
-        let version = run(command(proxy).arg("--version"), RETRY_ADVICE)?;
-        if !version.contains(keycore_version::version!()) {
-            return Err(CliError::setup(
-                CliError::REFUSED,
-                format!("{} is not of the same release as this command", proxy.display()),
-                "upgrade both as in docs/upgrade.md, and run this command again",
             ));
         }
         Ok(())
@@ -291,8 +281,8 @@ impl Remote {
                 ),
             },
             Error::Login(refusal) if refusal.code == RefusalCode::BadCredentials => format!(
-                "this machine can't log in as {user}: upgrade all key machines, and run hsm setup \
-                 --engines-only on the first"
+                "this machine can't log in as {user}: run hsm setup --engines-only on the first \
+                 key machine"
             ),
             _ => return error.into(),
         };

@@ -14,11 +14,11 @@ use crate::output::Output;
 
 pub(super) fn run(settings: &Settings, anchor: &Anchor<'_>) -> Result<Output, CliError> {
     let web_machines = Clients::open(settings, anchor)?.list()?;
-    let Some(enforced_by) = &web_machines.enforced_by else {
+    if web_machines.enforced_by.is_none() {
         let problem = "the store has no list of web machines yet";
         let advice = "run hsm setup --engines-only on the first key machine";
         return Err(CliError::setup(CliError::REFUSED, problem, advice));
-    };
+    }
     let cluster = anchor.as_user(|engine| engine.call(&ListMachines))?;
     let own = KeyAnswers::read(SAVED_KEY_ANSWERS.as_ref())?.engines(settings);
     let mut rows = vec![(address(&own, "this machine"), contact_name(&cluster.contact))];
@@ -39,8 +39,7 @@ pub(super) fn run(settings: &Settings, anchor: &Anchor<'_>) -> Result<Output, Cl
     let key_machines: Vec<_> =
         rows.iter().map(|(address, state)| json!({ "address": address, "state": state })).collect();
     let proxies = clients::admitted_names(&web_machines);
-    let output = Output::new(text, json!({ "key_machines": key_machines, "proxies": proxies }));
-    Ok(clients::outdated(&cluster, enforced_by).into_iter().fold(output, Output::note))
+    Ok(Output::new(text, json!({ "key_machines": key_machines, "proxies": proxies })))
 }
 
 /// Returns the host of a machine's engines, or else its host name in parentheses.

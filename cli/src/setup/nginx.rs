@@ -77,7 +77,6 @@ struct Translation {
     files: Vec<PathBuf>,
     keys: Vec<KeyFiles>,
     notes: Vec<Note>,
-    #[serde(default)]
     sites: Vec<SiteState>,
 }
 
@@ -91,7 +90,6 @@ struct Note {
     file: String,
     line: usize,
     severity: String,
-    #[serde(default)]
     needs_work: bool,
     directive: String,
     reason: String,
