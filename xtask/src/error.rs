@@ -85,7 +85,8 @@ pub enum Error {
     NoTest(String),
     #[error(
         "{test}: {clause:?} is not valid in the reason of #[ignore]; write `needs NAME, …` with \
-             names from xtask/src/test/requirement.rs, `slow`, `manual: WHY` or `helper`"
+             names from xtask/src/test/requirement.rs, `slow`, `variant of TEST`, `manual: WHY` or \
+             `helper`"
     )]
     IgnoreReason { test: String, clause: String },
     #[error(
@@ -98,6 +99,18 @@ pub enum Error {
          test to that package and make it a default member, or mark this test with #[ignore]"
     )]
     NotBuiltByCargoTest { test: String, program: &'static str },
+    #[error(
+        "no test's name starts with {0:?}; correct that row of SECOND_TIER_PREFIXES in \
+             xtask/src/test/binary.rs, or delete it"
+    )]
+    UnusedPrefix(&'static str),
+    #[error(
+        "{test} is a variant of {original:?}, but no test that always runs has such a name; \
+             correct the reason of its #[ignore], or delete that clause"
+    )]
+    UncoveredVariant { test: String, original: String },
+    #[error("--partition needs nextest: cargo install cargo-nextest --locked")]
+    PartitionNeedsNextest,
     #[error("the requirement {name} is not met: {advice}")]
     Unmet { name: &'static str, advice: String },
     #[error("with CI=true, these requirements must be met: {}", .0.join(", "))]

@@ -7,6 +7,7 @@
 mod binary;
 mod catalog;
 mod conditions;
+mod cpu_time;
 mod pinned;
 mod plan;
 mod programs;
@@ -35,7 +36,8 @@ pub(crate) struct Test {
     #[arg(value_name = "NAME")]
     names: Vec<String>,
     /// Run both tiers. The second has the other programs of the workspace, third-party programs,
-    /// several machines, deployments and long runs; part of it needs root.
+    /// several machines, deployments and long runs; part of it needs root. Its variants run only
+    /// with HSM_TEST_FULL=1, or when they match a NAME.
     #[arg(long)]
     all: bool,
     /// Run only the second tier.
@@ -47,6 +49,9 @@ pub(crate) struct Test {
     /// Run the tests of the proxy's assumptions about the crates that Cargo.toml pins.
     #[arg(long, conflicts_with_all = ["names", "all", "remaining", "manual"])]
     pinned: bool,
+    /// Run only one of several equal parts of the selected tests, like 2/3. Needs nextest.
+    #[arg(long, value_name = "M/N", conflicts_with_all = ["pinned", "list"])]
+    partition: Option<String>,
     /// Print the selected tests and their requirements. Installs and runs nothing.
     #[arg(long)]
     list: bool,
@@ -68,7 +73,7 @@ impl Test {
     pub(crate) fn run(&self) -> Result<(), Error> {
         if self.pinned {
             let names = pinned::TESTS.iter().copied().map(str::to_owned).collect();
-            return Self { names, pinned: false, ..*self }.run();
+            return Self { names, pinned: false, partition: None, ..*self }.run();
         }
         let start = Instant::now();
         let workspace = Workspace::find()?;
@@ -83,6 +88,9 @@ impl Test {
             }
             catalog::build(&workspace, &binaries)
         })?;
+        if binaries.len() == all_binaries.len() {
+            catalog::check_references(&tests)?;
+        }
         if let Some(name) = selection.unknown_name(&tests) {
             return Err(Error::NoTest(format!("xtask: no test's name contains {name:?}\n")));
         }
@@ -98,8 +106,10 @@ impl Test {
         if self.no_run {
             return Ok(());
         }
-        let runner = Runner::new(&workspace, &binaries, self.no_capture);
+        let partition = self.partition.as_deref();
+        let runner = Runner::new(&workspace, &binaries, self.no_capture, partition);
         let has_doc_tests = selection.has_doc_tests()
+            && partition.is_none_or(|part| part.starts_with("1/"))
             && (self.names.is_empty() || runner.finds_doc_tests(&self.names)?);
         if plan.tests().is_empty() && !has_doc_tests {
             return Err(Error::NoTest(plan.excluded()));
@@ -127,7 +137,11 @@ impl Test {
             return Err(Error::Tests(failed));
         }
         require_in_ci(&unmet)?;
-        println!("xtask: {}, after {} s", plan.summary(), start.elapsed().as_secs());
+        let summary = match partition {
+            Some(part) => format!("part {part} passed"),
+            None => plan.summary(),
+        };
+        println!("xtask: {summary}, after {} s", start.elapsed().as_secs());
         print!("{}", plan.excluded());
         Ok(())
     }
@@ -147,6 +161,7 @@ impl Test {
             first_tier_names,
             first_tier: !self.remaining,
             second_tier: self.all || self.remaining || !self.names.is_empty(),
+            variants: !self.names.is_empty() || hsm_hosts::sample_or_full(false, true),
             manual: self.manual,
         }
     }

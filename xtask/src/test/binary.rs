@@ -64,6 +64,12 @@ pub(super) fn tier_of(prefix: &str) -> Tier {
     if is_main_job { Tier::First } else { Tier::Second }
 }
 
+/// Returns a second-tier prefix that none of these full names has. The tests of a renamed module
+/// would otherwise change their tier unnoticed.
+pub(super) fn unused_prefix(names: &[String]) -> Option<&'static str> {
+    SECOND_TIER_PREFIXES.iter().copied().find(|row| !names.iter().any(|name| name.starts_with(row)))
+}
+
 /// The unit tests of a library or program, or an integration test.
 pub(super) struct TestBinary<'a> {
     pub(super) package: &'a Package,
@@ -169,6 +175,14 @@ mod tests {
         assert_eq!(selected("failover::killing_an_engine"), ["hsm-e2e::proxy"]);
         assert_eq!(selected("release_0_1_0::a_backup"), ["hsm-e2e::engines"]);
         assert_eq!(selected("failover::no_such_test"), [""; 0]);
+    }
+
+    #[test]
+    fn the_prefix_of_a_renamed_module_is_reported() {
+        let names: Vec<_> = SECOND_TIER_PREFIXES.iter().map(|row| format!("{row}test")).collect();
+        assert_eq!(unused_prefix(&names), None);
+        let renamed: Vec<_> = names.iter().map(|name| name.replace("::ocsp::", "::x::")).collect();
+        assert_eq!(unused_prefix(&renamed), Some("hsm-e2e::proxy::ocsp::"));
     }
 
     #[test]

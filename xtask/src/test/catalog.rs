@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde::Deserialize;
 
-use super::binary::{TestBinary, tier_of};
+use super::binary::{TestBinary, tier_of, unused_prefix};
 use super::conditions::Conditions;
 use super::programs;
 use super::requirement::Requirement;
@@ -86,7 +86,7 @@ impl Artifact {
         for name in list(harness(), &[])? {
             let test = format!("{}::{name}", binary.id);
             let programs = programs::of(&test);
-            let mut conditions = Conditions { tier: tier_of(&test), needs: Vec::new() };
+            let mut conditions = Conditions { tier: tier_of(&test), ..Conditions::default() };
             if !binary.may_contain(&name) {
                 return Err(Error::HiddenTest(test));
             } else if ignored.contains(&name) {
@@ -130,6 +130,29 @@ pub(super) fn build(
     Ok(tests)
 }
 
+/// Checks the rules that refer to tests by name. `tests` must be all tests of the workspace.
+pub(super) fn check_references(tests: &[TestCase]) -> Result<(), Error> {
+    let names: Vec<_> = tests.iter().map(TestCase::full_name).collect();
+    match unused_prefix(&names) {
+        Some(prefix) => Err(Error::UnusedPrefix(prefix)),
+        None => check_variants(tests),
+    }
+}
+
+fn check_variants(tests: &[TestCase]) -> Result<(), Error> {
+    let regular = tests.iter().filter(|test| test.conditions.always_runs());
+    let regular: Vec<_> = regular.map(TestCase::full_name).collect();
+    for test in tests {
+        if let Some(original) = &test.conditions.variant_of
+            && !regular.iter().any(|name| name.contains(original))
+        {
+            let original = original.clone();
+            return Err(Error::UncoveredVariant { test: test.full_name(), original });
+        }
+    }
+    Ok(())
+}
+
 fn list(mut command: Command, options: &[&str]) -> Result<Vec<String>, Error> {
     command.args(["--list", "--format=terse"]).args(options);
     let listing = output_of(command)?;
@@ -151,5 +174,23 @@ mod tests {
         let report = "test a::bc ... ignored, slow\ntest a::b ... ignored, needs age\n\
                       test a::d ... ignored\n";
         assert_eq!(["a::b", "a::d"].map(|name| reason(report, name)), ["needs age", ""]);
+    }
+
+    #[test]
+    fn a_variant_must_name_a_test_that_always_runs() {
+        let is_accepted = |original_name: &str, original_reason| {
+            let tests = [(original_name, original_reason), ("postgres", "variant of stores::etcd")];
+            let tests = tests.map(|(name, reason)| TestCase {
+                binary: "stores".to_owned(),
+                name: name.to_owned(),
+                conditions: Conditions::parse(reason).unwrap(),
+                programs: BTreeSet::new(),
+            });
+            check_variants(&tests).is_ok()
+        };
+        assert!(is_accepted("etcd_restarts", "slow"));
+        assert!(!is_accepted("renamed", "slow"));
+        assert!(!is_accepted("etcd_restarts", "manual: takes minutes"));
+        assert!(!is_accepted("etcd_restarts", "variant of postgres"));
     }
 }

@@ -7,8 +7,11 @@
 //! |---|---|
 //! | `needs a, b` | second tier; skipped unless these [requirements](super::requirement) are met |
 //! | `slow` | second tier |
+//! | `variant of NAME` | second tier, but only with `HSM_TEST_FULL` or when it is named |
 //! | `manual: …` | in neither tier; the text says why, or which command runs it |
 //! | `helper` | the entry point of a process that another test starts |
+//!
+//! `NAME` is a part of the full name of the test that covers the variant's promise in every run.
 
 use super::requirement::Requirement;
 
@@ -27,17 +30,21 @@ pub(super) enum Tier {
 pub(super) struct Conditions {
     pub(super) tier: Tier,
     pub(super) needs: Vec<&'static Requirement>,
+    /// A part of the name of the test that replaces this one in an ordinary run.
+    pub(super) variant_of: Option<String>,
 }
 
 impl Conditions {
     /// Returns the part that is not understood as the error, so that a typo never disables a test.
     pub(super) fn parse(reason: &str) -> Result<Self, &str> {
-        let mut conditions = Self { tier: Tier::Second, needs: Vec::new() };
+        let mut conditions = Self { tier: Tier::Second, ..Self::default() };
         for clause in reason.split("; ") {
             if let Some(names) = clause.strip_prefix("needs ") {
                 for name in names.split(", ") {
                     conditions.needs.push(Requirement::named(name).ok_or(name)?);
                 }
+            } else if let Some(name) = clause.strip_prefix("variant of ") {
+                conditions.variant_of = Some(name.to_owned());
             } else if clause.starts_with("manual: ") {
                 conditions.tier = Tier::Manual;
             } else if clause == "helper" {
@@ -47,6 +54,11 @@ impl Conditions {
             }
         }
         Ok(conditions)
+    }
+
+    /// Whether every run of CI has the test.
+    pub(super) const fn always_runs(&self) -> bool {
+        matches!(self.tier, Tier::First | Tier::Second) && self.variant_of.is_none()
     }
 }
 
@@ -60,6 +72,7 @@ mod tests {
             ("slow", Tier::Second, &[][..]),
             ("needs root, nginx", Tier::Second, &["root", "nginx"]),
             ("slow; needs strace", Tier::Second, &["strace"]),
+            ("needs etcd; variant of a::b", Tier::Second, &["etcd"]),
             ("manual: takes minutes; needs pypi", Tier::Manual, &["pypi"]),
             ("helper", Tier::Helper, &[]),
         ] {

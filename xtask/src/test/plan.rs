@@ -15,6 +15,8 @@ pub(super) struct Selection<'a> {
     pub(super) first_tier_names: &'a [&'a String],
     pub(super) first_tier: bool,
     pub(super) second_tier: bool,
+    /// Whether the second tier includes the variants of its tests.
+    pub(super) variants: bool,
     pub(super) manual: bool,
 }
 
@@ -63,6 +65,7 @@ impl Selection<'_> {
     fn includes(&self, test: &TestCase) -> bool {
         match test.conditions.tier {
             Tier::First => self.first_tier,
+            Tier::Second if test.conditions.variant_of.is_some() && !self.variants => false,
             Tier::Second => {
                 self.second_tier && self.selects(Tier::Second, |it| test.full_name().contains(it))
             }
@@ -145,13 +148,20 @@ impl<'a> Plan<'a> {
 
     /// Reports which tiers were not selected, and how to run them.
     pub(super) fn excluded(&self) -> String {
+        let (variants, others): (Vec<&TestCase>, Vec<_>) =
+            self.excluded.iter().partition(|test| test.conditions.variant_of.is_some());
         let mut text = String::new();
+        if !variants.is_empty() {
+            let command = "HSM_TEST_FULL=1 cargo xtask test --all";
+            text +=
+                &format!("xtask: left out {} variants; to include: {command}\n", variants.len());
+        }
         for (tier, what, command) in [
             (Tier::Manual, "the manual tests", "cargo xtask test --manual NAME"),
             (Tier::First, "the first tier", "cargo xtask test"),
             (Tier::Second, "the second tier", "cargo xtask test --all"),
         ] {
-            if self.excluded.iter().any(|test| test.conditions.tier == tier) {
+            if others.iter().any(|test| test.conditions.tier == tier) {
                 text += &format!("xtask: left out {what}; to include: {command}\n");
             }
         }
@@ -173,18 +183,20 @@ mod tests {
         first_tier_names: &[],
         first_tier: true,
         second_tier: false,
+        variants: false,
         manual: false,
     };
     const REMAINING: Selection<'static> =
         Selection { first_tier: false, second_tier: true, ..FIRST };
     const ALL: Selection<'static> = Selection { second_tier: true, ..FIRST };
 
-    fn catalog() -> [TestCase; 6] {
+    fn catalog() -> [TestCase; 7] {
         [
             ("plain", None),
             ("long", Some("slow")),
             ("upstream", Some("needs nginx")),
             ("hosts", Some("needs root, etcd")),
+            ("other_store", Some("needs postgresql; variant of hosts")),
             ("measure", Some("manual: takes minutes")),
             ("child", Some("helper")),
         ]
@@ -216,6 +228,18 @@ mod tests {
         assert!(!FIRST.has_doc_tests() && REMAINING.has_doc_tests());
         let is_installed = |name| ALL.known_needs().contains(&Requirement::named(name).unwrap());
         assert!(is_installed("nginx") && !is_installed("opencryptoki"));
+    }
+
+    #[test]
+    fn a_variant_runs_only_on_request_and_is_otherwise_reported() {
+        let tests = catalog();
+        let full = Plan::new(&tests, &Selection { variants: true, ..REMAINING });
+        assert_eq!(selected(&full), ["long", "upstream", "hosts", "other_store"]);
+        assert!(!full.excluded().contains("variants"));
+        let report = Plan::new(&tests, &ALL).excluded();
+        assert!(report.contains("left out 1 variants; to include: HSM_TEST_FULL=1"), "{report}");
+        assert!(!report.contains("the second tier"), "{report}");
+        assert_eq!(selected(&Plan::new(&tests, &Selection { variants: true, ..FIRST })), ["plain"]);
     }
 
     #[test]

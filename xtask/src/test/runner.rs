@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 
 use super::binary::TestBinary;
 use super::catalog::TestCase;
+use super::cpu_time::CpuMeter;
 use super::summary::Summary;
 use crate::cargo::Workspace;
 use crate::error::Error;
@@ -16,6 +17,8 @@ pub(super) struct Runner<'a> {
     workspace: &'a Workspace,
     binaries: &'a [&'a TestBinary<'a>],
     no_capture: bool,
+    /// The part of the tests to run, like `2/3`.
+    partition: Option<&'a str>,
 }
 
 impl<'a> Runner<'a> {
@@ -23,8 +26,9 @@ impl<'a> Runner<'a> {
         workspace: &'a Workspace,
         binaries: &'a [&'a TestBinary<'a>],
         no_capture: bool,
+        partition: Option<&'a str>,
     ) -> Self {
-        Self { workspace, binaries, no_capture }
+        Self { workspace, binaries, no_capture, partition }
     }
 
     pub(super) fn run(&self, tests: &[&TestCase]) -> Result<Outcome, Error> {
@@ -32,18 +36,18 @@ impl<'a> Runner<'a> {
         std::fs::write(&file, self.declarations(tests)?).map_err(Error::file(file.path()))?;
 
         let has_nextest = self.has_nextest();
+        if self.partition.is_some() && !has_nextest {
+            return Err(Error::PartitionNeedsNextest);
+        }
         let mut command = if has_nextest { self.nextest(tests) } else { self.libtest(tests) };
         command.env("HSM_E2E_BIN_DIR", self.workspace.debug());
         command.env("HSM_E2E_DECLARED", file.path());
         // Go programs such as etcd need much less CPU time with one thread and fewer collections.
         command.env("GOMAXPROCS", "1").env("GOGC", "400");
-        if !has_nextest {
-            return run_with_summary(command, tests.len());
-        }
-        if succeeds(command)? {
-            Ok(Outcome::Passed)
+        if has_nextest {
+            run_with_cpu_times(command, tests)
         } else {
-            Ok(Outcome::Failed("see the summary above".to_owned()))
+            run_with_summary(command, tests.len())
         }
     }
 
@@ -85,6 +89,7 @@ impl<'a> Runner<'a> {
     fn nextest(&self, tests: &[&TestCase]) -> Command {
         let mut command = TestBinary::select(self.binaries, self.workspace, &["nextest", "run"]);
         command.arg("--run-ignored=all").args(self.no_capture.then_some("--no-capture"));
+        command.args(self.partition.map(|part| format!("--partition=slice:{part}")));
         // One argument for each test, because Linux limits the length of an argument.
         for test in tests {
             command.arg(format!("-Ebinary_id(={}) & test(={})", test.binary, test.name));
@@ -116,6 +121,26 @@ pub(super) enum Outcome {
     Passed,
     /// With the text that ends the output.
     Failed(String),
+}
+
+/// Runs nextest, and prints the CPU time of the tests.
+fn run_with_cpu_times(mut command: Command, tests: &[&TestCase]) -> Result<Outcome, Error> {
+    let meter = CpuMeter::create();
+    if let Some(meter) = &meter {
+        command.env("HSM_E2E_CGROUP", meter.cgroup());
+    }
+    let has_passed = succeeds(command)?;
+    match meter.map(|meter| meter.read(tests)) {
+        Some(times) if has_passed => print!("{}{}", times.total(), times.largest()),
+        // A long list would push nextest's list of failures off the screen.
+        Some(times) => print!("{}", times.total()),
+        None => println!("xtask: CPU time is not measured, because that needs a writable cgroup"),
+    }
+    if has_passed {
+        Ok(Outcome::Passed)
+    } else {
+        Ok(Outcome::Failed("see the summary above".to_owned()))
+    }
 }
 
 /// Runs `cargo test`, which prints no totals, and passes its output on.
