@@ -10,16 +10,20 @@ permissions:
 
 jobs:
   ci:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [first-tier, second-tier 1/3, second-tier 2/3, second-tier 3/3]
     runs-on: ubuntu-24.04
     container:
       image: rust:1.100-bookworm
       # The second tier creates namespaces and mounts. Its container runtimes can't keep their
       # state on an overlay file system.
       options: --init --privileged --volume /tmp --volume /var/tmp --shm-size 2g
-    # The scheduled run has the long tests at their full size.
+    # The scheduled run has all variants, and the long tests at their full size.
     timeout-minutes: 180
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/tools
       - name: Install Python 3.12, without which some tests would be skipped
         run: |
@@ -29,7 +33,7 @@ jobs:
       - run: echo 0 > /proc/sys/kernel/yama/ptrace_scope
       - if: github.event_name == 'schedule'
         run: echo HSM_TEST_FULL=1 >> "$GITHUB_ENV"
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.part }}
 
   # The README's commands as a newcomer runs them: without root or nextest, with the latest Rust.
   ordinary-user:
@@ -42,7 +46,7 @@ jobs:
       RUSTUP_TOOLCHAIN: stable
       CARGO_BUILD_BUILD_DIR: ${{ github.workspace }}/build directory
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           path: hsm proxy
       - run: rustup toolchain install stable --profile minimal --no-self-update
@@ -57,7 +61,7 @@ jobs:
       options: --init --cap-add SYS_PTRACE --shm-size 2g
     timeout-minutes: 75
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/tools
       - run: cargo test --workspace --locked --no-fail-fast
 
@@ -66,7 +70,7 @@ jobs:
     container: rust:1.100-bookworm
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - run: rustup component add clippy && rustup target add x86_64-pc-windows-gnu
       - run: cargo xtask windows --lint
 
@@ -78,5 +82,5 @@ jobs:
       options: --init --cap-add SYS_PTRACE
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - run: cargo xtask bench instructions

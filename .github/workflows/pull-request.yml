@@ -16,7 +16,7 @@ jobs:
       options: --init --cap-add SYS_PTRACE --shm-size 2g
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/tools
       - uses: Swatinem/rust-cache@v2
       - run: cargo xtask test
@@ -33,7 +33,7 @@ jobs:
       options: --init --cap-add SYS_PTRACE --shm-size 2g
     timeout-minutes: 75
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/tools
       - uses: Swatinem/rust-cache@v2
       - run: cargo test --workspace --locked --no-fail-fast
@@ -43,7 +43,7 @@ jobs:
     container: rust:1.100-bookworm
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/tools
       - uses: Swatinem/rust-cache@v2
       - run: .ci/run lints

@@ -20,7 +20,7 @@ jobs:
       options: --init --privileged --tmpfs /run --volume /tmp
     timeout-minutes: 330
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Compare the tag with the version
@@ -50,7 +50,7 @@ jobs:
       - run: dpkg --add-architecture arm64 && apt-get update
       - run: cargo xtask images --architecture arm64 && mv target/images target/images-arm64
       - run: cargo xtask images
-      - uses: actions/upload-artifact@v6
+      - uses: actions/upload-artifact@v7
         with:
           name: hsm-proxy-${{ github.ref_name }}
           path: |
@@ -74,7 +74,7 @@ jobs:
       GH_REPO: ${{ github.repository }}
       REGISTRY_HOST: ghcr.io
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Refuse to replace a published release
@@ -88,7 +88,7 @@ jobs:
             exit 1
           fi
           echo "HAS_DRAFT=$draft" >>"$GITHUB_ENV"
-      - uses: actions/download-artifact@v7
+      - uses: actions/download-artifact@v8
         with:
           name: hsm-proxy-${{ github.ref_name }}
           path: target

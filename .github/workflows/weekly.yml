@@ -12,7 +12,7 @@ jobs:
     container: rust:1.100-bookworm
     timeout-minutes: 15
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/tools
       - run: cargo deny check advisories
 
@@ -21,7 +21,7 @@ jobs:
     container: rust:1.100-bookworm
     timeout-minutes: 15
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - name: Fail if a pinned crate has a release that nobody has reviewed
         run: |
           # Cargo.toml says why this crate is held back. Compare with its newest reviewed release.
@@ -34,7 +34,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 5
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - name: Fail if the chart's etcd has a newer patch release
         run: |
           used=$(sed -n 's|.*image: .*/etcd:||p' deploy/chart/values.yaml)
@@ -48,7 +48,7 @@ jobs:
     container: rust:1.100-bookworm
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - run: apt-get update && apt-get install --yes cmake golang-go
       - run: .ci/fips
 
@@ -57,9 +57,9 @@ jobs:
     container: rust:1.100-bookworm
     timeout-minutes: 150
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - run: .ci/fuzz 300
-      - uses: actions/upload-artifact@v6
+      - uses: actions/upload-artifact@v7
         if: failure()
         with:
           name: findings
@@ -73,7 +73,7 @@ jobs:
       options: --init --cap-add SYS_PTRACE --shm-size 2g
     timeout-minutes: 150
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/tools
       - run: cargo xtask soak --for 1h
 
@@ -85,7 +85,7 @@ jobs:
       options: --init --privileged --shm-size 2g
     timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/tools
       - name: Install Python 3.12, without which the test would be skipped
         run: |
@@ -104,7 +104,7 @@ jobs:
       options: --init --privileged --cgroupns host
     timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/tools
       - run: cargo build --release --locked --bin hsm --bin hsm-engine --bin hsm-proxy
       - run: |
@@ -120,7 +120,7 @@ jobs:
       options: --init --privileged --shm-size 2g
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/tools
       - run: "cargo xtask test --manual --no-capture one_machine::"
 
@@ -129,7 +129,7 @@ jobs:
     container: rust:1.100-bookworm
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/tools
       - run: .ci/calibrate
 
@@ -142,7 +142,7 @@ jobs:
       matrix:
         shard: [0, 1, 2, 3]
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/tools
       - run: cargo install cargo-mutants --locked --version 27.1.0
       - run: cargo mutants --in-place -p keycore-engine --shard ${{ matrix.shard }}/4

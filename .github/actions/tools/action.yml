@@ -15,6 +15,6 @@ runs:
       with:
         init-shell: none
         generate-run-shell: false
-    - uses: actions/setup-node@v6
+    - uses: actions/setup-node@v7
       with:
         node-version: 26
