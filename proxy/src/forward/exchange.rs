@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Poll, ready};
@@ -28,6 +28,7 @@ use super::http1::refusal::is_hyper_error_status;
 use super::recorder::RequestRecord;
 use super::redirect;
 use super::response_body::{ResponseBody, Source, grpc};
+use super::site_handle::SiteHandle;
 use super::stream::StreamState;
 use super::stream::content_length;
 use super::target::{Target, add_missing_host, log_refused, origin_form};
@@ -35,9 +36,9 @@ use super::tunnel::Tunnel;
 use super::url_rewrite::UrlRewriter;
 use super::{Client, Role, buffering, no_content, waiting_upload};
 use crate::config::{Redirect, UpstreamUrl};
-use crate::http::body::{ClientBody, ContinueGate, RequestBody};
+use crate::http::body::{ClientBody, ContinueGate, Progress, RequestBody};
 use crate::http::compression::AcceptedCoding;
-use crate::http::headers::{self, Framing, RequestHead};
+use crate::http::headers::{self, ForwardedHeaders, Framing, RequestHead};
 use crate::http::policy::{ExpandedValues, HttpPolicy};
 use crate::http::respond::{self, ForwardError};
 use crate::http::variables::RequestInfo;
@@ -144,28 +145,23 @@ async fn forward(
     stall: &mut Duration,
 ) -> Result<Response<Source>, ForwardError> {
     let (mut parts, mut body) = request;
-    headers::check_request(&parts.headers).inspect_err(|_| log_refused(client, &parts, record))?;
-    if headers::exceeds_count(&parts.headers, client.forwarder.limits.headers) {
-        log_refused(client, &parts, record);
-        return Err(ForwardError::TooManyHeaders);
-    }
+    check_headers(client, &parts.headers).inspect_err(|_| log_refused(client, &parts, record))?;
     let is_final_hop = parts.method == Method::OPTIONS && !may_be_forwarded(&mut parts.headers);
     let target =
         Target::from_request(&parts).inspect_err(|_| log_refused(client, &parts, record))?;
+
     let site = client.site_for(target.host);
     // A CDN that redirects to HTTPS delivers HTTP-01 challenges over TLS.
     if let Some(ordering) = redirect::challenged_site(client, target.host, &parts)
         && Box::pin(ordering.orders(target.host)).await
     {
-        record.set_site(&ordering);
-        client.recorder.select_log(record, &ordering.http.access_log);
+        record_site(client, &ordering, record);
         count_for_client(client)?;
         return Ok(redirect::answer_challenge(&ordering, &parts, !body.is_end_stream()));
     }
     let site = &site?;
-    record.set_site(site);
+    record_site(client, site, record);
     let site: &Site = site;
-    client.recorder.select_log(record, &site.http.access_log);
     if let Role::Plain { port } = client.role
         && !site.plain.serves_any()
     {
@@ -176,39 +172,22 @@ async fn forward(
     if is_final_hop {
         return Ok(options());
     }
+
     let forwarded = client.forwarding.headers_for(target.authority)?;
     let host_is_sent = target.host_is_sent;
     // This comes first, so that neither routes nor variables see forged values.
     let mut parts = client.forgery_filter.apply(parts)?;
     let mut info = RequestInfo::new(&client.connection, forwarded.authority(), site.name());
     info.identity = client.identity(site);
-    // An endpoint can lead back here through any address, and would lend its clients this identity.
-    if let Some(leaf) = info.identity.and_then(|identity| identity.chain().first())
-        && site.own_certificates.iter().any(|own| own[..] == leaf[..])
-    {
-        return Err(ForwardError::Loop);
-    }
+    check_loop(site, &info)?;
     site.prepare(&info, &mut parts);
-    if let Some(identity) = &site.identity_headers {
-        body = body.without_trailers(identity);
-    }
-    if site.drops_underscore_headers {
-        body = body.without_trailers(&headers::IdentityHeaders::Unusual);
-    }
+    filter_trailers(site, &mut body);
+
     let request = AccessRequest { client, site, info: &info, record };
     let charge = waiting_upload::charge(&mut body, site.name());
     let admitted = {
-        // An upload fills its window while an authentication service decides, too.
-        let mut admitting = pin!(admit(request, &mut parts, body.size_hint().lower()));
-        poll_fn(|cx| match waiting_upload::check(client, charge.as_ref(), cx) {
-            Ok(()) => admitting.as_mut().poll(cx),
-            Err(error) => {
-                let policy = site.policy_of(None);
-                let refusal = Refusal::Denied { policy, answer: Err(error), grant: None };
-                Poll::Ready(Err(Box::new(refusal)))
-            }
-        })
-        .await
+        let admitting = pin!(admit(request, &mut parts, body.size_hint().lower()));
+        await_admission(client, site, charge.as_ref(), admitting).await
     };
     let permit = match admitted {
         Ok(permit) => permit,
@@ -221,15 +200,9 @@ async fn forward(
             return response;
         }
     };
-    let route = permit.route();
-    let policy = site.policy_of(route);
-    if !body.is_end_stream()
-        && headers::has(&parts.headers, UPGRADE)
-        && listed_upgrade(policy, &parts).is_none()
-        && !offers_h2c(client, &parts)
-    {
-        return Err(ForwardError::BadRequest("an upgrade with a body"));
-    }
+
+    let policy = site.policy_of(permit.route());
+    check_upgrade(client, policy, &parts, &body)?;
     if let Some(timeout) = policy.longest_timeout() {
         client.activity.extend_stall_timeout(timeout);
         *stall = policy.stall.unwrap_or(*stall);
@@ -237,30 +210,7 @@ async fn forward(
     let version = parts.version;
     // A page has another policy, but no request for an upstream.
     let expanded = permit.response_policy().expand(&info, &parts);
-    if !permit.is_unrouted() {
-        client.recorder.select_log(record, permit.access_log());
-    }
-    record.set_fields(&info, &parts);
-    let grant = permit.grant.as_deref();
-    let add_headers = |head: &mut RequestHead, framing: Framing, upgrade: Option<&Upgrade>| {
-        head.prepare(framing, upgrade.is_some(), Rc::clone(&forwarded), host_is_sent);
-        if let Some(upgrade) = upgrade {
-            head.set(UPGRADE, upgrade.protocol.clone());
-        }
-        if let Some(prefix) = route.and_then(RouteEntry::local_prefix) {
-            head.set(headers::X_FORWARDED_PREFIX, prefix.clone());
-        }
-        if let Some(identity) = info.identity {
-            head.write_certificate(identity);
-        }
-        policy.rewrite_request(head, &expanded);
-        if let Some(grant) = grant {
-            grant.add_to_request(head);
-        }
-    };
-    if matches!(permit.answer(), Answer::Handler(_)) {
-        record.error = Some(ServerError::Deliberate);
-    }
+    record_permit(client, &permit, &info, &parts, record);
     let servers = record.upstream();
     let servers = servers.as_deref();
     let context = RequestContext {
@@ -270,11 +220,13 @@ async fn forward(
         policy,
         info: &info,
         expanded: &expanded,
+        forwarded: &forwarded,
+        host_is_sent,
         servers,
         stream,
         charge: charge.as_ref(),
     };
-    let mut response = match respond(&context, parts, body, add_headers).await {
+    let mut response = match respond(&context, parts, body).await {
         Ok(response) => response,
         Err(failure) => {
             let is_dropped = servers.is_some_and(|it| it.is_deliberate_drop.get());
@@ -285,10 +237,105 @@ async fn forward(
     };
     // The body of a fixed response may be the first to use it.
     record.set_request_id(&info);
-    finish(client, grant, &mut response, |response| {
+    finish(client, permit.grant.as_deref(), &mut response, |response| {
         permit.response_policy().rewrite_response(response, &expanded);
     });
     Ok(response)
+}
+
+/// Refuses ambiguous or too many headers.
+#[inline]
+fn check_headers(client: &Client, headers: &HeaderMap) -> Result<(), ForwardError> {
+    headers::check_request(headers)?;
+    if headers::exceeds_count(headers, client.forwarder.limits.headers) {
+        return Err(ForwardError::TooManyHeaders);
+    }
+    Ok(())
+}
+
+/// Assigns a request to the metrics and the access log of its site.
+#[inline]
+fn record_site(client: &Client, site: &Rc<SiteHandle>, record: &mut RequestRecord) {
+    record.set_site(site);
+    client.recorder.select_log(record, &site.http.access_log);
+}
+
+/// Refuses a client that has one of the site's own certificates. An endpoint can lead back here
+/// through any address, and would lend its clients this identity.
+#[inline]
+fn check_loop(site: &Site, info: &RequestInfo<'_>) -> Result<(), ForwardError> {
+    if let Some(leaf) = info.identity.and_then(|identity| identity.chain().first())
+        && site.own_certificates.iter().any(|own| own[..] == leaf[..])
+    {
+        return Err(ForwardError::Loop);
+    }
+    Ok(())
+}
+
+/// Removes the trailers that the site would not accept as headers.
+#[inline]
+fn filter_trailers(site: &Site, body: &mut ClientBody) {
+    if let Some(identity) = &site.identity_headers {
+        *body = std::mem::take(body).without_trailers(identity);
+    }
+    if site.drops_underscore_headers {
+        *body = std::mem::take(body).without_trailers(&headers::IdentityHeaders::Unusual);
+    }
+}
+
+/// Waits for [`admit`], unless the upload is refused first: it fills its window while an
+/// authentication service decides, too.
+#[inline]
+fn await_admission<'a>(
+    client: &Client,
+    site: &'a Site,
+    charge: Option<&Rc<Charge>>,
+    mut admitting: Pin<&mut impl Future<Output = Result<Permit<'a>, Box<Refusal<'a>>>>>,
+) -> impl Future<Output = Result<Permit<'a>, Box<Refusal<'a>>>> {
+    poll_fn(move |cx| match waiting_upload::check(client, charge, cx) {
+        Ok(()) => admitting.as_mut().poll(cx),
+        Err(error) => {
+            let policy = site.policy_of(None);
+            let refusal = Refusal::Denied { policy, answer: Err(error), grant: None };
+            Poll::Ready(Err(Box::new(refusal)))
+        }
+    })
+}
+
+/// Refuses an upgrade with a body, unless the policy lists its protocol or it is ignored.
+#[inline]
+fn check_upgrade(
+    client: &Client,
+    policy: &HttpPolicy,
+    request: &Parts,
+    body: &ClientBody,
+) -> Result<(), ForwardError> {
+    if !body.is_end_stream()
+        && headers::has(&request.headers, UPGRADE)
+        && listed_upgrade(policy, request).is_none()
+        && !offers_h2c(client, request)
+    {
+        return Err(ForwardError::BadRequest("an upgrade with a body"));
+    }
+    Ok(())
+}
+
+/// Records an admitted request for its route, before it is changed for the upstream.
+#[inline]
+fn record_permit(
+    client: &Client,
+    permit: &Permit<'_>,
+    info: &RequestInfo<'_>,
+    request: &Parts,
+    record: &mut RequestRecord,
+) {
+    if !permit.is_unrouted() {
+        client.recorder.select_log(record, permit.access_log());
+    }
+    record.set_fields(info, request);
+    if matches!(permit.answer(), Answer::Handler(_)) {
+        record.error = Some(ServerError::Deliberate);
+    }
 }
 
 /// Returns the response to a request that was not admitted.
@@ -392,6 +439,9 @@ struct RequestContext<'a> {
     info: &'a RequestInfo<'a>,
     /// The values of the header rules.
     expanded: &'a ExpandedValues,
+    forwarded: &'a Rc<ForwardedHeaders>,
+    /// See [`Target::host_is_sent`].
+    host_is_sent: bool,
     /// Records which servers were tried, for logs and traces. `None` if neither needs it.
     servers: Option<&'a UpstreamRecord>,
     /// `None` for HTTP/1, whose clients get no Early Hints.
@@ -400,12 +450,19 @@ struct RequestContext<'a> {
     charge: Option<&'a Rc<Charge>>,
 }
 
+impl RequestContext<'_> {
+    /// Returns how long a body may make no progress.
+    #[inline]
+    fn stall_timeout(&self) -> Duration {
+        self.policy.stall.unwrap_or(self.client.forwarder.timeouts.stall)
+    }
+}
+
 /// Gets the response from the request's destination.
 async fn respond(
     context: &RequestContext<'_>,
     mut parts: RequestHead,
     body: ClientBody,
-    add_headers: impl FnOnce(&mut RequestHead, Framing, Option<&Upgrade>),
 ) -> Result<Response<Source>, ForwardError> {
     let RequestContext { client, site, permit, policy, info, .. } = *context;
     let accepted = policy.compression.accepted(&mut parts);
@@ -418,7 +475,7 @@ async fn respond(
             if let Some(target) = permit.rewritten() {
                 *parts.uri_mut() = target.clone().into();
             }
-            to_upstream(context, upstream, parts, body, add_headers).await?
+            to_upstream(context, upstream, parts, body).await?
         }
         Answer::Handler(handler) => {
             let policy = permit.response_policy();
@@ -473,36 +530,81 @@ fn log_failure(client: &Client, site: Option<&str>, failure: ForwardError) -> Fo
     failure
 }
 
+/// Prepares a request for `upstream`, sends it, and converts the response.
 async fn to_upstream(
     context: &RequestContext<'_>,
     upstream: &Arc<ServerGroup>,
     mut parts: RequestHead,
     mut body: ClientBody,
-    add_headers: impl FnOnce(&mut RequestHead, Framing, Option<&Upgrade>),
 ) -> Result<Response<Source>, ForwardError> {
     let RequestContext { client, permit, policy, info, servers, charge, stream, .. } = *context;
-    let timeouts = &client.forwarder.timeouts;
-    let url_rewriting = policy.addresses;
-    let route = permit.route().map(|entry| &entry.route);
     let own_host = policy.host_header(info, &parts);
     let mut rewriter = UrlRewriter {
         site: info.authority,
         is_https: client.connection.is_https(),
-        route,
+        route: permit.route().map(|entry| &entry.route),
         host_header: upstream.host().or(own_host.as_deref()),
     };
-    let upgrade = parts.take_upgrade().and_then(|client| {
-        let websocket = asks_for_websocket(&parts, &body).then_some(headers::WEBSOCKET);
-        let protocol = websocket.or_else(|| listed_upgrade(policy, &parts))?;
-        Some(Upgrade { client, protocol, idle: policy.tunnel_idle_timeout(timeouts) })
-    });
-    let stall = policy.stall.unwrap_or(timeouts.stall);
+    let upgrade = take_upgrade(context, &mut parts, &body);
+    if policy.drops_body || policy.buffers_requests {
+        receive_body(context, upstream, &mut parts, &mut body, upgrade.as_ref()).await?;
+    }
+    let expects_continue = !body.is_end_stream() && headers::expects_continue(&parts.headers);
+    rewrite_head(context, upstream, &mut rewriter, &mut parts, &body, upgrade.as_ref());
+    let outgoing = into_outgoing(context, parts, body, expects_continue);
+
+    let upstreams = &client.forwarder.upstreams;
+    let mut deadline = policy.exchange_timeout.map(Deadline::new);
+    let answered = {
+        let progress = outgoing.progress.clone();
+        let on_hint = |hint, server: &UpstreamUrl| forward_hint(context, rewriter, hint, server);
+        let sending =
+            pin!(upstreams.send(upstream, &client.connection, outgoing, servers, &on_hint));
+        let answered =
+            await_head(context, upstream, progress.as_ref(), &mut deadline, sending).await?;
+        if let Some(stream) = stream {
+            stream.record_response();
+        }
+        if let (Some(charge), Some(progress)) = (charge, &progress)
+            && !progress.has_ended()
+        {
+            waiting_upload::watch(client, charge, progress);
+        }
+        answered
+    };
+    to_client(context, rewriter, answered, upgrade, deadline)
+}
+
+/// Returns the upgrade that the client requests, if its protocol is allowed.
+#[inline]
+fn take_upgrade(
+    context: &RequestContext<'_>,
+    parts: &mut RequestHead,
+    body: &ClientBody,
+) -> Option<Upgrade> {
+    let client = parts.take_upgrade()?;
+    let websocket = asks_for_websocket(parts, body).then_some(headers::WEBSOCKET);
+    let protocol = websocket.or_else(|| listed_upgrade(context.policy, parts))?;
+    let idle = context.policy.tunnel_idle_timeout(&context.client.forwarder.timeouts);
+    Some(Upgrade { client, protocol, idle })
+}
+
+/// Reads a body that the policy drops or buffers, and replaces it by the one for the upstream.
+async fn receive_body(
+    context: &RequestContext<'_>,
+    upstream: &Arc<ServerGroup>,
+    parts: &mut RequestHead,
+    body: &mut ClientBody,
+    upgrade: Option<&Upgrade>,
+) -> Result<(), ForwardError> {
+    let RequestContext { client, permit, policy, charge, .. } = *context;
+    let stall = context.stall_timeout();
+    let limit = permit.body_limit;
     if policy.drops_body {
         if let Some(charge) = charge {
             charge.release();
         }
-        let body = std::mem::take(&mut body);
-        Box::pin(buffering::request::discard(body, stall, permit.body_limit)).await?;
+        Box::pin(buffering::request::discard(std::mem::take(body), stall, limit)).await?;
         parts.remove(&CONTENT_LENGTH);
         parts.remove(&EXPECT);
     }
@@ -514,93 +616,136 @@ async fn to_upstream(
         if let Some(charge) = charge {
             charge.release();
         }
-        let limit = permit.body_limit;
-        body = Box::pin(buffering::request::buffer(client, &mut parts, body, stall, limit)).await?;
+        let streamed = std::mem::take(body);
+        *body = Box::pin(buffering::request::buffer(client, parts, streamed, stall, limit)).await?;
     }
-    let expects_continue = !body.is_end_stream() && headers::expects_continue(&parts.headers);
-    if url_rewriting.rewrites_destination {
-        rewriter.rewrite_destination(&mut parts, upstream.has_tls());
+    Ok(())
+}
+
+/// Gives a request the target and the headers that the upstream gets.
+#[inline]
+fn rewrite_head(
+    context: &RequestContext<'_>,
+    upstream: &ServerGroup,
+    rewriter: &mut UrlRewriter<'_>,
+    head: &mut RequestHead,
+    body: &ClientBody,
+    upgrade: Option<&Upgrade>,
+) {
+    let RequestContext { permit, policy, info, expanded, forwarded, host_is_sent, .. } = *context;
+    if policy.addresses.rewrites_destination {
+        rewriter.rewrite_destination(head, upstream.has_tls());
     }
-    let framing = framing_of(&parts.method, &body);
-    add_headers(&mut parts, framing, upgrade.as_ref());
+    let framing = framing_of(&head.method, body);
+    head.prepare(framing, upgrade.is_some(), Rc::clone(forwarded), host_is_sent);
+    if let Some(upgrade) = upgrade {
+        head.set(UPGRADE, upgrade.protocol.clone());
+    }
+    if let Some(prefix) = permit.route().and_then(RouteEntry::local_prefix) {
+        head.set(headers::X_FORWARDED_PREFIX, prefix.clone());
+    }
+    if let Some(identity) = info.identity {
+        head.write_certificate(identity);
+    }
+    policy.rewrite_request(head, expanded);
+    if let Some(grant) = &permit.grant {
+        grant.add_to_request(head);
+    }
     if let Some(host) = rewriter.host_header {
-        parts.set(HOST, host.0.clone());
+        head.set(HOST, host.0.clone());
         // With `host-header = "$host"`, the upstream's URLs for the site are public ones already.
         if upstream.host().is_none() && rewriter.is_site(host.as_str()) {
             rewriter.host_header = None;
         }
     }
-    *parts.uri_mut() = origin_form(std::mem::take(parts.uri_mut()));
+    *head.uri_mut() = origin_form(std::mem::take(head.uri_mut()));
+}
 
-    let timeout = policy.response_timeout(timeouts);
-    let outgoing = if body.is_end_stream() {
-        Outgoing {
+/// Joins the rewritten head with its body, and starts to track the upload.
+#[inline]
+fn into_outgoing(
+    context: &RequestContext<'_>,
+    mut parts: RequestHead,
+    mut body: ClientBody,
+    expects_continue: bool,
+) -> Outgoing {
+    let RequestContext { client, permit, policy, charge, stream, .. } = *context;
+    let timeout = policy.response_timeout(&client.forwarder.timeouts);
+    if body.is_end_stream() {
+        return Outgoing {
             forwarded: parts.take_forwarded(),
             request: Box::new(parts.into_request(RequestBody::empty())),
             progress: None,
             continue_gate: None,
             timeout,
-        }
-    } else {
-        if let Some(names) = policy.removed_trailers() {
-            body = body.without_trailers(names);
-        }
-        let continue_gate = expects_continue.then(ContinueGate::default);
-        let (body, progress) =
-            RequestBody::streaming(body, stall, permit.body_limit, continue_gate.clone());
-        if let Some(charge) = charge {
-            progress.set_charge(charge);
-        }
-        // A gRPC client cancels a call in order to stop it, and its server expects that.
-        if let Some(stream) = stream
-            && !headers::is_grpc(&parts.headers)
-        {
-            stream.protect_upload(&progress);
-        }
-        Outgoing {
-            forwarded: parts.take_forwarded(),
-            request: Box::new(parts.into_request(body)),
-            progress: Some(progress),
-            continue_gate,
-            timeout,
-        }
-    };
-    let upstreams = &client.forwarder.upstreams;
-    let mut deadline = policy.exchange_timeout.map(Deadline::new);
-    let (upstream_response, cookie) = {
-        let progress = outgoing.progress.clone();
-        let on_hint = |hint, server: &UpstreamUrl| forward_hint(context, rewriter, hint, server);
-        let mut sending =
-            pin!(upstreams.send(upstream, &client.connection, outgoing, servers, &on_hint));
+        };
+    }
+    if let Some(names) = policy.removed_trailers() {
+        body = body.without_trailers(names);
+    }
+    let continue_gate = expects_continue.then(ContinueGate::default);
+    let stall = context.stall_timeout();
+    let (body, progress) =
+        RequestBody::streaming(body, stall, permit.body_limit, continue_gate.clone());
+    if let Some(charge) = charge {
+        progress.set_charge(charge);
+    }
+    // A gRPC client cancels a call in order to stop it, and its server expects that.
+    if let Some(stream) = stream
+        && !headers::is_grpc(&parts.headers)
+    {
+        stream.protect_upload(&progress);
+    }
+    Outgoing {
+        forwarded: parts.take_forwarded(),
+        request: Box::new(parts.into_request(body)),
+        progress: Some(progress),
+        continue_gate,
+        timeout,
+    }
+}
+
+/// Waits for the head of the response. Fails if the upload is refused, if the client has left and
+/// no body remains to be delivered, or at the deadline.
+#[inline]
+fn await_head<T>(
+    context: &RequestContext<'_>,
+    upstream: &ServerGroup,
+    progress: Option<&Rc<Progress>>,
+    deadline: &mut Option<Deadline>,
+    mut sending: Pin<&mut impl Future<Output = Result<T, ForwardError>>>,
+) -> impl Future<Output = Result<T, ForwardError>> {
+    poll_fn(move |cx| {
+        let RequestContext { client, charge, .. } = *context;
         // A request that the upstream has in full may have had its effect.
-        let uploading = || progress.as_ref().filter(|it| charge.is_some() && !it.has_ended());
-        let answered = poll_fn(|cx| {
-            if uploading().is_some() {
-                waiting_upload::check(client, charge, cx)?;
-            }
-            if client.activity.is_client_gone() {
-                // Without a body to deliver, nothing keeps the request going.
-                let progress = progress.as_ref().ok_or(ForwardError::ClientGone)?;
-                progress.abandon(client.activity.departure())?;
-            }
-            match (sending.as_mut().poll(cx), &mut deadline) {
-                (Poll::Pending, Some(deadline)) => {
-                    Poll::Ready(Err(Upstreams::overdue(upstream, ready!(deadline.poll(cx)))))
-                }
-                (polled, _) => polled,
-            }
-        })
-        .await?;
-        if let Some(stream) = stream {
-            stream.record_response();
+        if charge.is_some() && progress.is_some_and(|it| !it.has_ended()) {
+            waiting_upload::check(client, charge, cx)?;
         }
-        if let (Some(charge), Some(progress)) = (charge, uploading()) {
-            waiting_upload::watch(client, charge, progress);
+        if client.activity.is_client_gone() {
+            // Without a body to deliver, nothing keeps the request going.
+            let progress = progress.ok_or(ForwardError::ClientGone)?;
+            progress.abandon(client.activity.departure())?;
         }
-        answered
-    };
-    let (mut head, lease) = upstream_response;
-    if url_rewriting.rewrites_location {
+        match (sending.as_mut().poll(cx), &mut *deadline) {
+            (Poll::Pending, Some(deadline)) => {
+                Poll::Ready(Err(Upstreams::overdue(upstream, ready!(deadline.poll(cx)))))
+            }
+            (polled, _) => polled,
+        }
+    })
+}
+
+/// Applies the policy to an upstream's response, and adds the sticky cookie.
+#[inline]
+fn to_client(
+    context: &RequestContext<'_>,
+    rewriter: UrlRewriter<'_>,
+    ((mut head, lease), cookie): (UpstreamResponse, Option<String>),
+    upgrade: Option<Upgrade>,
+    deadline: Option<Deadline>,
+) -> Result<Response<Source>, ForwardError> {
+    let RequestContext { client, policy, .. } = *context;
+    if policy.addresses.rewrites_location {
         rewriter.rewrite_response(head.headers_mut(), lease.upstream());
     }
     if policy.restores_prefix {
@@ -620,6 +765,7 @@ async fn to_upstream(
         response.headers_mut().append(SET_COOKIE, cookie);
     }
     if policy.buffers_responses && buffering::response::is_allowed(response.headers()) {
+        let stall = context.stall_timeout();
         return Ok(response.map(|source| source.buffered(&client.forwarder, stall)));
     }
     Ok(response)

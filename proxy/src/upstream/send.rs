@@ -70,6 +70,13 @@ pub(super) struct SendError {
 }
 
 impl SendError {
+    /// Creates the error for a response with one of `retry-statuses`.
+    #[cold]
+    fn from_listed(response: UpstreamResponse, outgoing: Option<Outgoing>) -> Box<Self> {
+        let failure = ForwardError::UpstreamStatus(response.0.status());
+        Box::new(Self { failure, outcome: Outcome::Status, outgoing, response: Some(response) })
+    }
+
     pub(super) fn replay(&self) -> Replay {
         match &self.outgoing {
             Some(it) if is_repeatable(&it.request, it.progress.as_deref()) => Replay::Always,
@@ -120,55 +127,26 @@ pub(super) async fn send(
     let was_pooled = pooled.is_some();
     let mut connection = match pooled {
         Some(connection) => connection,
-        None => {
-            let opened = match credentials {
-                Some(_) => Box::pin(pool.open_for_login(settings, client, only_http1)).await,
-                None => Box::pin(pool.open(settings, client, request, only_http1)).await,
-            };
-            match opened {
-                Ok(connection) => connection,
-                Err(failure) => {
-                    if matches!(failure, ForwardError::NoUpgrade) {
-                        // The server lacks HTTP/1.1, so all further requests would fail.
-                        pool.wants_http1.set(false);
-                    }
-                    let outcome = Outcome::from_connect_error(&failure);
-                    return Err(failed(failure, outcome, Some(outgoing)));
-                }
+        None => match open(pool, settings, client, request, credentials, only_http1).await {
+            Ok(connection) => connection,
+            Err(failure) => {
+                let outcome = Outcome::from_connect_error(&failure);
+                return Err(failed(failure, outcome, Some(outgoing)));
             }
-        }
+        },
     };
-    adapt_request(
-        request,
-        &connection,
-        pool.server().url.scheme(),
-        outgoing.continue_gate.as_ref(),
-    )
-    .map_err(|failure| failed(failure, Outcome::Fatal, None))?;
+
+    let scheme = pool.server().url.scheme();
+    adapt_request(request, &connection, scheme, outgoing.continue_gate.as_ref())
+        .map_err(|failure| failed(failure, Outcome::Fatal, None))?;
     if credentials.is_some() {
         pool.record_credentials_sent(&connection, client);
     }
     let is_reused = was_pooled || connection.is_reused();
-    let is_direct = connection.sends_directly(request);
-    if let Some(forwarded) = outgoing.forwarded.take_if(|_| !is_direct) {
-        forwarded.write(request.headers_mut());
-    }
-    // A copy is expensive, so it is made only if a retry could need it.
-    let progress = outgoing.progress.as_deref();
     let can_fail_over = has_other && retries.may_repeat();
-    let may_need_copy = match is_direct && request.body().is_empty() {
-        true => can_fail_over && !pool.server().options.retry_statuses.is_empty(),
-        false => can_fail_over || is_reused,
-    };
-    let needs_copy = connection.is_http2() || (may_need_copy && is_repeatable(request, progress));
-    let copy = needs_copy.then(|| copy_head(request));
-    if needs_copy && let Some(progress) = progress {
-        progress.keep_body();
-    }
-    let mut interim = None;
-    if !is_direct && !connection.is_http2() {
-        interim = Some(HyperInterim::new(request, outgoing.continue_gate.clone()));
-    }
+    let (copy, mut interim) = prepare(&mut outgoing, pool, &connection, is_reused, can_fail_over);
+
+    let progress = outgoing.progress.as_deref();
     let response_timeout = outgoing.timeout.unwrap_or(settings.response);
     let timer = connection.response_timer.take();
     let mut timer = timer.unwrap_or_else(|| Box::pin(sleep(response_timeout)));
@@ -189,28 +167,17 @@ pub(super) async fn send(
         Ok(Ok(response)) => response,
         Ok(Err(error)) => {
             let outcome = apply_error(&error, pool, &connection, is_reused, retries);
-            let is_unprocessed = error.is_unprocessed();
-            let stage = error.stage();
             let body_failure = progress.and_then(Progress::failure);
-            let request = error.unsent.or(error.repeatable).or(copy);
-            let again = request.and_then(|request| Outgoing { request, ..outgoing }.rewind());
-            let frame = connection.goaway().as_ref().map(GoAway::to_string);
-            let is_body_lost = is_unprocessed && again.is_none();
-            let lost = is_body_lost.then_some("its body was too large to keep for a retry");
-            let notes = [Some(stage), frame.as_deref(), lost];
-            return Err(failed(classify_error(error.error, notes, body_failure), outcome, again));
-        }
-        Err(failure @ ForwardError::ClientGone) => {
-            if progress.is_some_and(Progress::is_delivered) {
-                connection.close_unanswered();
-            }
-            return Err(failed(failure, Outcome::Fatal, None));
+            let rewind = |request| Outgoing { request, ..outgoing }.rewind();
+            let (failure, again) = recover_request(error, &connection, body_failure, copy, rewind);
+            return Err(failed(failure, outcome, again));
         }
         Err(failure) => {
-            connection.retire();
+            stop_waiting(connection, &failure, progress);
             return Err(failed(failure, Outcome::Fatal, None));
         }
     };
+
     let is_listed = is_listed(pool, response.status());
     if let Some(progress) = progress.filter(|_| !is_listed || copy.is_none()) {
         progress.release_body();
@@ -236,14 +203,93 @@ pub(super) async fn send(
     apply_head(&response, &mut lease, &connection, is_reused);
     lease.hold(connection, &response);
     if is_listed {
-        return Err(Box::new(SendError {
-            failure: ForwardError::UpstreamStatus(response.status()),
-            outcome: Outcome::Status,
-            outgoing: copy.map(|request| Outgoing { request, ..outgoing }),
-            response: Some((response, lease)),
-        }));
+        let again = copy.map(|request| Outgoing { request, ..outgoing });
+        return Err(SendError::from_listed((response, lease), again));
     }
     Ok((response, lease))
+}
+
+/// Opens a connection for a request that got no idle one.
+async fn open(
+    pool: &Rc<Pool>,
+    settings: &Settings,
+    client: &Rc<ClientConnection>,
+    request: &Request<RequestBody>,
+    credentials: Option<Credentials>,
+    only_http1: bool,
+) -> Result<Connection, ForwardError> {
+    let opened = match credentials {
+        Some(_) => Box::pin(pool.open_for_login(settings, client, only_http1)).await,
+        None => Box::pin(pool.open(settings, client, request, only_http1)).await,
+    };
+    if matches!(opened, Err(ForwardError::NoUpgrade)) {
+        // The server lacks HTTP/1.1, so all further requests would fail.
+        pool.wants_http1.set(false);
+    }
+    opened
+}
+
+/// Completes a request for its connection. Returns a copy of its head if a retry could need one,
+/// and the receiver of its interim responses if hyper sends it over HTTP/1.
+#[inline]
+fn prepare(
+    outgoing: &mut Outgoing,
+    pool: &Pool,
+    connection: &Connection,
+    is_reused: bool,
+    can_fail_over: bool,
+) -> (Option<Box<Request<RequestBody>>>, Option<HyperInterim>) {
+    let request = &mut *outgoing.request;
+    let is_direct = connection.sends_directly(request);
+    if let Some(forwarded) = outgoing.forwarded.take_if(|_| !is_direct) {
+        forwarded.write(request.headers_mut());
+    }
+    // A copy is expensive, so it is made only if a retry could need it.
+    let progress = outgoing.progress.as_deref();
+    let may_need_copy = match is_direct && request.body().is_empty() {
+        true => can_fail_over && !pool.server().options.retry_statuses.is_empty(),
+        false => can_fail_over || is_reused,
+    };
+    let needs_copy = connection.is_http2() || (may_need_copy && is_repeatable(request, progress));
+    let copy = needs_copy.then(|| copy_head(request));
+    if needs_copy && let Some(progress) = progress {
+        progress.keep_body();
+    }
+    let mut interim = None;
+    if !is_direct && !connection.is_http2() {
+        interim = Some(HyperInterim::new(request, outgoing.continue_gate.clone()));
+    }
+    (copy, interim)
+}
+
+/// Returns why a request got no response, and the request if it can be sent again. `rewind` adds
+/// the body to its head.
+#[cold]
+fn recover_request(
+    error: NoResponse,
+    connection: &Connection,
+    body_failure: Option<ForwardError>,
+    copy: Option<Box<Request<RequestBody>>>,
+    rewind: impl FnOnce(Box<Request<RequestBody>>) -> Option<Outgoing>,
+) -> (ForwardError, Option<Outgoing>) {
+    let is_unprocessed = error.is_unprocessed();
+    let stage = error.stage();
+    let again = error.unsent.or(error.repeatable).or(copy).and_then(rewind);
+    let frame = connection.goaway().as_ref().map(GoAway::to_string);
+    let is_body_lost = is_unprocessed && again.is_none();
+    let lost = is_body_lost.then_some("its body was too large to keep for a retry");
+    let notes = [Some(stage), frame.as_deref(), lost];
+    (classify_error(error.error, notes, body_failure), again)
+}
+
+/// Releases a connection whose response has timed out, or whose client has left.
+#[cold]
+fn stop_waiting(connection: Connection, failure: &ForwardError, progress: Option<&Progress>) {
+    if !matches!(failure, ForwardError::ClientGone) {
+        connection.retire();
+    } else if progress.is_some_and(Progress::is_delivered) {
+        connection.close_unanswered();
+    }
 }
 
 /// Waits until a response that nobody will read can be dropped without ending its upload.
