@@ -3,8 +3,6 @@
 //! The signature is left for clients to verify. A response is parsed only to check that it is
 //! useful: one that is for another certificate, revokes it or has expired is worse than none.
 
-mod der;
-
 use std::fs::OpenOptions;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
@@ -12,9 +10,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use aws_lc_rs::digest::{self, Algorithm};
+use keycore_wire::der::{
+    CONTEXT_0, INTEGER, NotDer, OBJECT_IDENTIFIER, OCTET_STRING, Reader, SEQUENCE, SHA_1, SHA_256,
+};
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
-use time::OffsetDateTime;
+use time::macros::format_description;
+use time::{OffsetDateTime, PrimitiveDateTime};
 use x509_parser::prelude::X509Certificate;
 
 use crate::certs::chain::{Chain, parse};
@@ -23,13 +25,21 @@ use crate::certs::selection::Certificates;
 use crate::config::SiteSettings;
 use crate::file_io;
 use crate::file_loader::{FileLoader, Role};
-use der::{Malformed, Reader, tag};
 
 /// How far the responder's clock may be ahead of this machine's.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
 
 /// Maximum file size in bytes. A response takes 1 to 3 KiB.
 const MAX_FILE_SIZE: u64 = 64 * 1024;
+
+// The DER tags that only OCSP needs.
+const ENUMERATED: u8 = 0x0a;
+const GENERALIZED_TIME: u8 = 0x18;
+const RESPONDER_BY_NAME: u8 = 0xa1;
+const RESPONDER_BY_KEY: u8 = 0xa2;
+const STATUS_GOOD: u8 = 0x80;
+const STATUS_REVOKED: u8 = 0xa1;
+const STATUS_UNKNOWN: u8 = 0x82;
 
 /// A parsed OCSP response, with the status of one or more certificates.
 #[derive(Debug)]
@@ -104,7 +114,7 @@ impl OcspResponse {
         match parse_responses(&der) {
             Ok(Ok(responses)) => Ok(Self { der, responses }),
             Ok(Err(status)) => Err(OcspError::Unsuccessful { path: path.to_owned(), status }),
-            Err(Malformed) => Err(OcspError::Malformed(path.to_owned())),
+            Err(NotDer) => Err(OcspError::Malformed(path.to_owned())),
         }
     }
 
@@ -303,68 +313,76 @@ impl Hash {
 
 /// Parses the SingleResponses (RFC 6960, section 4.2.1). The inner error is the responder's status
 /// code.
-fn parse_responses(der: &[u8]) -> Result<Result<Vec<SingleResponse>, u8>, Malformed> {
-    const SHA1: &[u8] = &[0x2b, 0x0e, 3, 2, 0x1a];
-    const SHA256: &[u8] = &[0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2, 1];
+fn parse_responses(der: &[u8]) -> Result<Result<Vec<SingleResponse>, u8>, NotDer> {
     const BASIC: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 0x30, 1, 1];
 
     let mut outer = Reader::new(der);
-    let mut response = outer.take(tag::SEQUENCE)?;
+    let mut response = enter(&mut outer, SEQUENCE)?;
     outer.end()?;
-    let [status] = response.take(tag::ENUMERATED)?.rest() else { return Err(Malformed) };
+    let [status] = response.take(ENUMERATED)? else { return Err(NotDer) };
     if *status != 0 {
         return Ok(Err(*status));
     }
-    let mut bytes = response.take(tag::context(0))?.take(tag::SEQUENCE)?;
-    if bytes.take(tag::OBJECT_IDENTIFIER)?.rest() != BASIC {
-        return Err(Malformed);
+    let mut bytes = enter(&mut enter(&mut response, CONTEXT_0)?, SEQUENCE)?;
+    if bytes.take(OBJECT_IDENTIFIER)? != BASIC {
+        return Err(NotDer);
     }
-    let mut basic = bytes.take(tag::OCTET_STRING)?.take(tag::SEQUENCE)?;
-    let mut data = basic.take(tag::SEQUENCE)?;
-    data.skip_if(tag::context(0))?;
-    // The responder, by name or by key.
-    if !data.skip_if(tag::context(1))? && !data.skip_if(tag::context(2))? {
-        return Err(Malformed);
+    let mut basic = enter(&mut enter(&mut bytes, OCTET_STRING)?, SEQUENCE)?;
+    let mut data = enter(&mut basic, SEQUENCE)?;
+    // The version is optional.
+    if data.next_tag() == Some(CONTEXT_0) {
+        data.take(CONTEXT_0)?;
     }
-    data.take(tag::GENERALIZED_TIME)?;
-    let mut list = data.take(tag::SEQUENCE)?;
+    let Some(responder @ (RESPONDER_BY_NAME | RESPONDER_BY_KEY)) = data.next_tag() else {
+        return Err(NotDer);
+    };
+    data.take(responder)?;
+    data.take(GENERALIZED_TIME)?;
+    let mut list = enter(&mut data, SEQUENCE)?;
     let mut responses = Vec::new();
     while !list.is_empty() {
-        let mut single = list.take(tag::SEQUENCE)?;
-        let mut id = single.take(tag::SEQUENCE)?;
-        let hash = match id.take(tag::SEQUENCE)?.take(tag::OBJECT_IDENTIFIER)?.rest() {
-            SHA1 => Hash::Sha1,
-            SHA256 => Hash::Sha256,
-            _ => Hash::Other,
-        };
-        let issuer_name = id.take(tag::OCTET_STRING)?.rest().to_vec();
-        let issuer_key = id.take(tag::OCTET_STRING)?.rest().to_vec();
-        let serial = id.take(tag::INTEGER)?.rest().to_vec();
-        let status = if single.skip_if(tag::primitive(0))? {
-            Status::Good
-        } else if single.skip_if(tag::context(1))? {
-            Status::Revoked
-        } else if single.skip_if(tag::primitive(2))? {
-            Status::Unknown
-        } else {
-            return Err(Malformed);
-        };
-        let this_update = single.time()?;
-        let next_update = match single.take_if(tag::context(0))? {
-            Some(mut next) => Some(next.time()?),
-            None => None,
-        };
-        responses.push(SingleResponse {
-            hash,
-            issuer_name,
-            issuer_key,
-            serial,
-            status,
-            this_update,
-            next_update,
-        });
+        responses.push(parse_single(enter(&mut list, SEQUENCE)?)?);
     }
     Ok(Ok(responses))
+}
+
+fn parse_single(mut single: Reader<'_>) -> Result<SingleResponse, NotDer> {
+    let mut id = enter(&mut single, SEQUENCE)?;
+    let hash = match enter(&mut id, SEQUENCE)?.take(OBJECT_IDENTIFIER)? {
+        SHA_1 => Hash::Sha1,
+        SHA_256 => Hash::Sha256,
+        _ => Hash::Other,
+    };
+    let issuer_name = id.take(OCTET_STRING)?.to_vec();
+    let issuer_key = id.take(OCTET_STRING)?.to_vec();
+    let serial = id.take(INTEGER)?.to_vec();
+    let tag = single.next_tag().ok_or(NotDer)?;
+    let status = match tag {
+        STATUS_GOOD => Status::Good,
+        STATUS_REVOKED => Status::Revoked,
+        STATUS_UNKNOWN => Status::Unknown,
+        _ => return Err(NotDer),
+    };
+    single.take(tag)?;
+    let this_update = parse_time(&mut single)?;
+    let next_update = match single.next_tag() {
+        Some(CONTEXT_0) => Some(parse_time(&mut enter(&mut single, CONTEXT_0)?)?),
+        _ => None,
+    };
+    Ok(SingleResponse { hash, issuer_name, issuer_key, serial, status, this_update, next_update })
+}
+
+/// Reads a GeneralizedTime in the only format that responses may use (RFC 6960, section 4.2.2.1;
+/// RFC 5280, section 4.1.2.5.2).
+fn parse_time(reader: &mut Reader<'_>) -> Result<OffsetDateTime, NotDer> {
+    let format = format_description!("[year][month][day][hour][minute][second]Z");
+    let text = str::from_utf8(reader.take(GENERALIZED_TIME)?).map_err(|_| NotDer)?;
+    PrimitiveDateTime::parse(text, format).map(PrimitiveDateTime::assume_utc).map_err(|_| NotDer)
+}
+
+/// Returns a reader for the content of the next element, which must have `tag`.
+fn enter<'a>(reader: &mut Reader<'a>, tag: u8) -> Result<Reader<'a>, NotDer> {
+    reader.take(tag).map(Reader::new)
 }
 
 #[cfg(test)]

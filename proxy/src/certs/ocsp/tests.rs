@@ -33,36 +33,35 @@ fn test_chain(serial: u8, extensions: Vec<CustomExtension>) -> TestChain {
 }
 
 fn element(tag: u8, content: &[u8]) -> Vec<u8> {
-    let length = u16::try_from(content.len()).unwrap().to_be_bytes();
-    [&[tag, 0x82][..], &length, content].concat()
+    keycore_wire::der::element(tag, &[content])
 }
 
 /// Builds a response with a SHA-1 CertID, as real responders do.
 fn response(issued: &TestChain, serial: u8, status: &[u8], next_update: Option<&str>) -> Vec<u8> {
     let leaf = parse(&issued.chain[0]).unwrap();
     let issuer = parse(&issued.chain[1]).unwrap();
-    let hash = |bytes: &[u8]| element(tag::OCTET_STRING, &Hash::Sha1.digest(bytes).unwrap());
-    let sha1 = element(tag::SEQUENCE, &[6, 5, 0x2b, 0x0e, 3, 2, 0x1a, 5, 0]);
+    let hash = |bytes: &[u8]| element(OCTET_STRING, &Hash::Sha1.digest(bytes).unwrap());
+    let sha1 = element(SEQUENCE, &[6, 5, 0x2b, 0x0e, 3, 2, 0x1a, 5, 0]);
     let id = [
         sha1,
         hash(leaf.issuer().as_raw()),
         hash(&issuer.public_key().subject_public_key.data),
-        element(tag::INTEGER, &[serial]),
+        element(INTEGER, &[serial]),
     ];
-    let time = |text: &str| element(tag::GENERALIZED_TIME, text.as_bytes());
+    let time = |text: &str| element(GENERALIZED_TIME, text.as_bytes());
     let mut single =
-        [element(tag::SEQUENCE, &id.concat()), status.to_vec(), time("20260101000000Z")].concat();
+        [element(SEQUENCE, &id.concat()), status.to_vec(), time("20260101000000Z")].concat();
     if let Some(next) = next_update {
-        single.extend(element(tag::context(0), &time(next)));
+        single.extend(element(CONTEXT_0, &time(next)));
     }
-    let responder = element(tag::context(2), &element(tag::OCTET_STRING, &[7; 20]));
-    let list = element(tag::SEQUENCE, &element(tag::SEQUENCE, &single));
-    let data = element(tag::SEQUENCE, &[responder, time("20260101000000Z"), list].concat());
-    let signed = [data, element(tag::SEQUENCE, &[]), element(3, &[0, 1])].concat();
-    let basic = element(tag::OCTET_STRING, &element(tag::SEQUENCE, &signed));
-    let oid = element(tag::OBJECT_IDENTIFIER, &[0x2b, 6, 1, 5, 5, 7, 0x30, 1, 1]);
-    let bytes = element(tag::context(0), &element(tag::SEQUENCE, &[oid, basic].concat()));
-    element(tag::SEQUENCE, &[element(tag::ENUMERATED, &[0]), bytes].concat())
+    let responder = element(RESPONDER_BY_KEY, &element(OCTET_STRING, &[7; 20]));
+    let list = element(SEQUENCE, &element(SEQUENCE, &single));
+    let data = element(SEQUENCE, &[responder, time("20260101000000Z"), list].concat());
+    let signed = [data, element(SEQUENCE, &[]), element(3, &[0, 1])].concat();
+    let basic = element(OCTET_STRING, &element(SEQUENCE, &signed));
+    let oid = element(OBJECT_IDENTIFIER, &[0x2b, 6, 1, 5, 5, 7, 0x30, 1, 1]);
+    let bytes = element(CONTEXT_0, &element(SEQUENCE, &[oid, basic].concat()));
+    element(SEQUENCE, &[element(ENUMERATED, &[0]), bytes].concat())
 }
 
 const GOOD: &[u8] = &[0x80, 0];
@@ -109,7 +108,7 @@ fn response_is_valid_only_for_its_certificate_and_period() {
         error_of(&good, &test_chain(7, Vec::new()), now).contains("another issuer"),
         "same name, another key"
     );
-    assert!(error_of(&element(tag::SEQUENCE, &[10, 1, 6]), &issued, now).contains("(6)"));
+    assert!(error_of(&element(SEQUENCE, &[10, 1, 6]), &issued, now).contains("(6)"));
     assert!(error_of(&[0x30; 70_000], &issued, now).contains("is longer"));
 }
 
@@ -118,12 +117,12 @@ fn truncated_or_corrupted_response_does_not_panic() {
     let issued = test_chain(7, Vec::new());
     let good = response(&issued, 7, GOOD, Some("20260103000000Z"));
     for offset in 0..good.len() {
-        assert_eq!(parse_responses(&good[..offset]).unwrap_err(), Malformed, "{offset}");
+        assert_eq!(parse_responses(&good[..offset]).unwrap_err(), NotDer, "{offset}");
         let mut flipped = good.clone();
         flipped[offset] ^= 0xff;
         let _read = parse_responses(&flipped);
     }
-    assert_eq!(parse_responses(&[&good[..], &[0]].concat()).unwrap_err(), Malformed);
+    assert_eq!(parse_responses(&[&good[..], &[0]].concat()).unwrap_err(), NotDer);
 }
 
 #[test]
