@@ -11,7 +11,6 @@ mod identity;
 mod inspect;
 mod layout;
 mod messages;
-mod protobuf;
 
 use core::ops::RangeInclusive;
 use core::time::Duration;
@@ -23,6 +22,7 @@ use keycore_link::{
     Revision, cluster_id,
 };
 use keycore_sync::lock;
+use prost::Message;
 use rustls::ClientConfig;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -201,9 +201,7 @@ impl Etcd {
 
     async fn poll_once(&self) -> Result<PollResult, CallError> {
         let (_, end) = self.keys.all("machine");
-        let range =
-            RangeRequest { first: &self.keys.head, end: Some(&end), ..RangeRequest::default() }
-                .encode();
+        let range = RangeRequest::from_range(&self.keys.head, &end).encode_to_vec();
         let limit = self.control.timeouts().scale(POLL_TIMEOUT);
         let response = timeout(limit, self.control.call(Rpc::Range, &range, MEMBER_POLL_TIMEOUT))
             .await
@@ -211,10 +209,10 @@ impl Etcd {
                 CallError::Unanswered(format!("etcd did not answer within {} s", limit.as_secs()))
             })??;
         let mut result = PollResult { head: None, machines: Vec::new() };
-        for entry in RangeResponse::decode(&response)?.entries {
+        for entry in RangeResponse::decode(response)?.entries {
             if entry.key == self.keys.head.as_bytes() {
-                result.head = Some(decode_head(entry.value)?);
-            } else if let Ok(machine) = decode_machine(entry.value) {
+                result.head = Some(decode_head(&entry.value)?);
+            } else if let Ok(machine) = decode_machine(&entry.value) {
                 // An entry written by a newer version must not hide the others.
                 result.machines.push(machine);
             }
@@ -246,10 +244,10 @@ impl Etcd {
                 // etcd may apply the transaction that exhausts its quota and still report an error.
                 // An earlier attempt on another member may also have succeeded.
                 let key = self.keys.commit(head.revision);
-                let range = RangeRequest { first: &key, ..RangeRequest::default() }.encode();
+                let range = RangeRequest::from_key(&key).encode_to_vec();
                 let response = self.bulk.call(Rpc::Range, &range, CALL_TIMEOUT).await?;
                 let stored =
-                    RangeResponse::decode(&response)?.value().map(decode_commit).transpose()?;
+                    RangeResponse::decode(response)?.value().map(decode_commit).transpose()?;
                 let is_applied = stored.is_some_and(|commit| commit.head == head);
                 return Ok(if is_applied {
                     WriteOutcome::Made
@@ -259,7 +257,7 @@ impl Etcd {
             }
             response => response?,
         };
-        let outcome = TxnResponse::decode(&response)?;
+        let outcome = TxnResponse::decode(response)?;
         if outcome.succeeded {
             return Ok(WriteOutcome::Made);
         }
@@ -286,7 +284,7 @@ impl Etcd {
             }
             response => response?,
         };
-        let outcome = TxnResponse::decode(&response)?;
+        let outcome = TxnResponse::decode(response)?;
         if outcome.succeeded {
             return Ok(WriteOutcome::Made);
         }
@@ -300,14 +298,9 @@ impl Etcd {
             self.transact_in_publication(publication, |txn| txn.delete_range(&first, &end)).await?;
         for kind in (0..=u8::MAX).map(Kind) {
             let (first, end) = self.keys.records(kind, &(0..=u128::MAX));
-            let range = RangeRequest {
-                first: &first,
-                end: Some(&end),
-                count_only: true,
-                ..RangeRequest::default()
-            };
-            let response = self.bulk.call(Rpc::Range, &range.encode(), BULK_TIMEOUT).await?;
-            let mut remaining = RangeResponse::decode(&response)?.count;
+            let range = RangeRequest { count_only: true, ..RangeRequest::from_range(&first, &end) };
+            let response = self.bulk.call(Rpc::Range, &range.encode_to_vec(), BULK_TIMEOUT).await?;
+            let mut remaining = RangeResponse::decode(response)?.count;
             let mut ids = 0..=u128::MAX;
             while remaining > 0 && outcome == WriteOutcome::Made {
                 // Delete in batches, because a deletion blocks etcd.
@@ -343,7 +336,7 @@ impl Etcd {
         transaction.else_get(&self.keys.head);
         transaction.else_get(&self.keys.commit(next.revision));
         let response = self.bulk.call(Rpc::Txn, &transaction.encode(), BULK_TIMEOUT).await?;
-        let outcome = TxnResponse::decode(&response)?;
+        let outcome = TxnResponse::decode(response)?;
         if !outcome.succeeded {
             let stored = outcome.value(1).map(decode_commit).transpose()?;
             return Ok(Err(if stored.is_some_and(|commit| commit.head == next) {
@@ -352,7 +345,7 @@ impl Etcd {
                 WriteOutcome::Conflict(outcome.value(0).map(decode_head).transpose()?)
             }));
         }
-        let values: Vec<_> = outcome.ranges.iter().filter_map(RangeResponse::value).collect();
+        let values: Vec<_> = outcome.ranges().filter_map(RangeResponse::value).collect();
         if values.len() < records.len() {
             return Ok(Err(WriteOutcome::missing_resealed_record()));
         }
@@ -409,22 +402,17 @@ impl Etcd {
         let mut requested = ids.clone();
         loop {
             let (first, end) = self.keys.records(kind, &requested);
-            let range = RangeRequest {
-                first: &first,
-                end: Some(&end),
-                limit,
-                revision,
-                ..RangeRequest::default()
-            };
-            let response = self.bulk.call(Rpc::Range, &range.encode(), BULK_TIMEOUT).await?;
-            let page = RangeResponse::decode(&response)?;
+            let range = RangeRequest { limit, revision, ..RangeRequest::from_range(&first, &end) };
+            let response = self.bulk.call(Rpc::Range, &range.encode_to_vec(), BULK_TIMEOUT).await?;
+            let page_len = response.len() as u64;
+            let page = RangeResponse::decode(response)?;
             let count = page.entries.len() as u64;
-            let records = page.entries.iter().map(|entry| decode_record(entry.value));
+            let records = page.entries.iter().map(|entry| decode_record(&entry.value));
             let records: Vec<ArchivedRecord> = records.collect::<Result<_, _>>()?;
             remaining = if remaining == 0 { page.count } else { remaining }.saturating_sub(count);
             let last = records.last().map(|record| u128::from_be_bytes(record.id.0));
             if count > 0 {
-                limit = (PAGE_SIZE * count / response.len() as u64).clamp(1, 8192);
+                limit = (PAGE_SIZE * count / page_len).clamp(1, 8192);
                 if pages.send(records).await.is_err() {
                     return Ok(false);
                 }
@@ -455,9 +443,9 @@ impl SharedStore for Etcd {
 
     async fn cluster_id(&self) -> Result<Option<[u8; 16]>, Unreachable> {
         let key = self.keys.record(CLUSTER_RECORD.0, CLUSTER_RECORD.1);
-        let range = RangeRequest { first: &key, ..RangeRequest::default() }.encode();
+        let range = RangeRequest::from_key(&key).encode_to_vec();
         let response = self.control.call(Rpc::Range, &range, CALL_TIMEOUT).await?;
-        let page = RangeResponse::decode(&response).map_err(CallError::from)?;
+        let page = RangeResponse::decode(response).map_err(CallError::from)?;
         let record = page.value().map(decode_record).transpose().map_err(CallError::from)?;
         Ok(record.and_then(|record| cluster_id(&record.sealed)))
     }
@@ -468,9 +456,9 @@ impl SharedStore for Etcd {
         transaction.get(&self.keys.head);
         transaction.count(&first, &end);
         let response = self.bulk.call(Rpc::Txn, &transaction.encode(), BULK_TIMEOUT).await?;
-        let outcome = TxnResponse::decode(&response).map_err(CallError::from)?;
+        let outcome = TxnResponse::decode(response).map_err(CallError::from)?;
         let head = outcome.value(0).map(decode_head).transpose().map_err(CallError::from)?;
-        Ok(head.zip(outcome.ranges.get(1).map(|records| records.count)))
+        Ok(head.zip(outcome.ranges().nth(1).map(|records| records.count)))
     }
 
     async fn probe_write(&self) -> Result<(), WriteFault> {
@@ -486,16 +474,16 @@ impl SharedStore for Etcd {
         while next <= last && bytes < MAX_COMMITS_SIZE {
             let first = self.keys.commit(next);
             let range =
-                RangeRequest { first: &first, end: Some(&end), limit, ..RangeRequest::default() }
-                    .encode();
+                RangeRequest { limit, ..RangeRequest::from_range(&first, &end) }.encode_to_vec();
             // A few commits are a regular update, which needs low latency.
             let is_update = last.0 - after.0 <= limit;
             let (channel, time_limit) =
                 if is_update { (&self.control, CALL_TIMEOUT) } else { (&self.bulk, BULK_TIMEOUT) };
             let response = channel.call(Rpc::Range, &range, time_limit).await?;
-            let page = RangeResponse::decode(&response).map_err(CallError::from)?;
+            let page_len = response.len() as u64;
+            let page = RangeResponse::decode(response).map_err(CallError::from)?;
             for entry in &page.entries {
-                let commit = decode_commit(entry.value).map_err(CallError::from)?;
+                let commit = decode_commit(&entry.value).map_err(CallError::from)?;
                 // Commits were pruned since the last page was read.
                 if !commits.is_empty() && commit.head.revision != next {
                     return Ok(commits);
@@ -506,7 +494,7 @@ impl SharedStore for Etcd {
             if !page.more {
                 break;
             }
-            bytes += response.len() as u64;
+            bytes += page_len;
             limit = (PAGE_SIZE * commits.len() as u64 / bytes).clamp(1, 512);
         }
         Ok(commits)
@@ -549,7 +537,7 @@ impl SharedStore for Etcd {
         transaction.put(&key, &value);
         transaction.else_get(&key);
         let response = self.transact(transaction).await?;
-        let outcome = TxnResponse::decode(&response).map_err(CallError::from)?;
+        let outcome = TxnResponse::decode(response).map_err(CallError::from)?;
         Ok(outcome.succeeded || outcome.value(0) == Some(&value))
     }
 
@@ -564,15 +552,15 @@ impl SharedStore for Etcd {
         &self,
         pages: mpsc::Sender<Vec<ArchivedRecord>>,
     ) -> Result<Option<Commit>, Unreachable> {
-        let head = RangeRequest { first: &self.keys.head, ..RangeRequest::default() }.encode();
+        let head = RangeRequest::from_key(&self.keys.head).encode_to_vec();
         let response = self.bulk.call(Rpc::Range, &head, CALL_TIMEOUT).await?;
-        let page = RangeResponse::decode(&response).map_err(CallError::from)?;
+        let page = RangeResponse::decode(response).map_err(CallError::from)?;
         let Some(head) = page.value() else { return Ok(None) };
         let last = self.keys.commit(decode_head(head).map_err(CallError::from)?.revision);
-        let revision = page.revision;
-        let last = RangeRequest { first: &last, revision, ..RangeRequest::default() }.encode();
+        let revision = page.header.revision;
+        let last = RangeRequest { revision, ..RangeRequest::from_key(&last) }.encode_to_vec();
         let response = self.bulk.call(Rpc::Range, &last, BULK_TIMEOUT).await?;
-        let page = RangeResponse::decode(&response).map_err(CallError::from)?;
+        let page = RangeResponse::decode(response).map_err(CallError::from)?;
         let last = page.value().map(decode_commit).transpose().map_err(CallError::from)?;
         let last = last.ok_or_else(|| Unreachable("etcd lacks the last commit".to_owned()))?;
         for kind in (0..=u8::MAX).map(Kind) {
@@ -594,7 +582,7 @@ impl SharedStore for Etcd {
             }
             response => response?,
         };
-        let outcome = TxnResponse::decode(&response).map_err(CallError::from)?;
+        let outcome = TxnResponse::decode(response).map_err(CallError::from)?;
         if outcome.succeeded {
             return Ok(self.delete_all(publication).await?);
         }
@@ -656,7 +644,7 @@ impl SharedStore for Etcd {
             }
             response => response?,
         };
-        let outcome = TxnResponse::decode(&response).map_err(CallError::from)?;
+        let outcome = TxnResponse::decode(response).map_err(CallError::from)?;
         if let Some(other) = outcome.value(0) {
             return Ok(WriteOutcome::Conflict(Some(decode_head(other).map_err(CallError::from)?)));
         }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use h2::client::SendRequest;
 use http::header::{CONTENT_TYPE, HeaderValue, TE};
 use http::{HeaderMap, Method, Request, StatusCode, Uri};
+use prost::{DecodeError, Message};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
@@ -19,7 +20,6 @@ use tokio::time::{Instant, timeout};
 
 use super::endpoint::Endpoint;
 use super::messages::{RangeRequest, cluster_id};
-use super::protobuf::DecodeError;
 use crate::adaptive_timeout::AdaptiveTimeout;
 use crate::credentials::Tls;
 use crate::printable::printable;
@@ -289,9 +289,8 @@ impl Channel {
         let connected = async {
             let (sender, task) = connect(endpoint, &addresses, self.tls()).await?;
             if self.cluster_id() != 0 {
-                let range =
-                    RangeRequest { first: "/hsm/", serializable: true, ..RangeRequest::default() };
-                let range = frame(&range.encode()).unwrap_or_default();
+                let range = RangeRequest { serializable: true, ..RangeRequest::from_key("/hsm/") };
+                let range = frame(&range.encode_to_vec()).unwrap_or_default();
                 // This read can fail if the etcd role lacks permission for the key. Later responses
                 // are checked too.
                 if let Ok(response) = exchange(sender.clone(), endpoint, Rpc::Range, range).await? {

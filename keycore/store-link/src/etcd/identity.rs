@@ -5,11 +5,12 @@
 
 use std::time::Duration;
 
+use prost::Message;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::channel::{CallError, Channel, Rpc};
-use super::messages::{RangeRequest, RangeResponse, cluster_id};
+use super::messages::{RangeRequest, RangeResponse};
 
 /// How long to wait for the other members after one has returned the cluster's head.
 const GRACE_PERIOD: Duration = Duration::from_millis(200);
@@ -41,11 +42,14 @@ pub(super) async fn probe(
     for (index, (endpoint, channel)) in channel.endpoint_channels().enumerate() {
         let result = Err(CallError::Unanswered(format!("{endpoint}: no answer")));
         probes.push(Probe { endpoint, result });
-        let range = RangeRequest { first: head, ..RangeRequest::default() }.encode();
+        let range = RangeRequest::from_key(head).encode_to_vec();
         tasks.spawn(async move {
             let result = channel.call(Rpc::Range, &range, time_limit).await.and_then(|response| {
-                let has_head = RangeResponse::decode(&response)?.value().is_some();
-                Ok(Member { cluster_id: cluster_id(&response)?, has_head })
+                let range = RangeResponse::decode(response)?;
+                Ok(Member {
+                    cluster_id: range.header.cluster_id,
+                    has_head: range.value().is_some(),
+                })
             });
             (index, result)
         });

@@ -1,9 +1,10 @@
 //! Checks whether etcd is set up for a cluster, and accepts this machine's writes.
 
 use keycore_link::{CLUSTER_RECORD, Revision};
+use prost::Message;
 
 use super::channel::{CallError, Rpc};
-use super::messages::{RangeRequest, RangeResponse, Transaction, database_size};
+use super::messages::{RangeRequest, RangeResponse, StatusResponse, Transaction};
 use super::{BULK_TIMEOUT, CALL_TIMEOUT, Etcd, identity};
 use crate::credentials::Tls;
 use crate::shared::{Inspect, Inspection, REPAIR_ADVICE, SharedStore, Unreachable};
@@ -53,7 +54,7 @@ impl Inspect for Etcd {
     }
 
     async fn try_connect(&self) -> Result<(), Unreachable> {
-        let range = RangeRequest { first: &self.keys.head, ..RangeRequest::default() }.encode();
+        let range = RangeRequest::from_key(&self.keys.head).encode_to_vec();
         let channel = self.control.with_new_connection();
         Ok(channel.call(Rpc::Range, &range, CALL_TIMEOUT).await.map(drop)?)
     }
@@ -102,9 +103,10 @@ impl Etcd {
     async fn inspect_size(&self, inspection: &mut Inspection) {
         // With authentication, newer versions of etcd report the size to root only.
         if let Ok(status) = self.bulk.call(Rpc::Status, &[], BULK_TIMEOUT).await
-            && let Ok(bytes) = database_size(&status)
+            && let Ok(status) = StatusResponse::decode(status)
         {
-            inspection.notes.push(format!("etcd's database has {} MiB", bytes.div_ceil(1 << 20)));
+            let mebibytes = status.db_size.div_ceil(1 << 20);
+            inspection.notes.push(format!("etcd's database has {mebibytes} MiB"));
         }
         if self.keeps_old_revisions().await == Ok(true) {
             inspection.warnings.push(format!(
@@ -116,11 +118,10 @@ impl Etcd {
 
     async fn keeps_old_revisions(&self) -> Result<bool, CallError> {
         let read = async |revision| {
-            let range =
-                RangeRequest { first: &self.keys.head, revision, ..RangeRequest::default() };
-            self.bulk.call(Rpc::Range, &range.encode(), BULK_TIMEOUT).await
+            let range = RangeRequest { revision, ..RangeRequest::from_key(&self.keys.head) };
+            self.bulk.call(Rpc::Range, &range.encode_to_vec(), BULK_TIMEOUT).await
         };
-        let current = RangeResponse::decode(&read(0).await?)?.revision;
+        let current = RangeResponse::decode(read(0).await?)?.header.revision;
         Ok(current > MAX_RETAINED_REVISIONS && read(current - MAX_RETAINED_REVISIONS).await.is_ok())
     }
 }
