@@ -75,7 +75,7 @@ engine:
 
 # A dedicated etcd cluster with three members.
 etcd:
-  image: gcr.io/etcd-development/etcd:v3.5.36
+  image: gcr.io/etcd-development/etcd:v3.5.37
   storage: {size: 10Gi, className: ""}
   resources: {requests: {cpu: 100m, memory: 256Mi}}
   podAnnotations: {}
