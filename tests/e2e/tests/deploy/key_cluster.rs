@@ -17,7 +17,7 @@ use network::{
     AS_ADMIN, Network, add_machine, assert_no_loss, await_discovery, join_command, serves,
 };
 
-const PAGE: &str = include_str!("../../../../docs/key-machine.md");
+const PAGE: &str = include_str!("../../../../docs/key-cluster.md");
 const ANSWERS: &[(&str, &str)] = &[("assword", TYPED), ("Type yes", "yes")];
 
 /// Runs a command as the proxies' user, whose password every key machine has.
@@ -71,7 +71,7 @@ fn the_guide_grows_to_three_replaces_the_first_and_shrinks_under_load() {
     let mut labels = vec![await_change(keys1, "one")];
 
     assert_no_loss(&[web1, web2], || {
-        let transcript = follow("### Add a key machine", machines, ANSWERS);
+        let transcript = follow("## Add a key machine", machines, ANSWERS);
         assert!(transcript.contains("yields every key"), "{transcript}");
         assert!(transcript.contains("the sites keep working for 7 days"), "{transcript}");
         let block = PAGE.split("```console\n").find(|it| it.contains("--out keys3.join")).unwrap();
@@ -95,7 +95,7 @@ fn the_guide_grows_to_three_replaces_the_first_and_shrinks_under_load() {
             keys2.run("hsm setup --list").stdout.contains("keys1.example.org  no-engines")
         });
         network.power_off(keys1, 1);
-        follow("### Replace a key machine", machines, ANSWERS);
+        follow("## Replace a key machine", machines, ANSWERS);
         add_machine(keys3, 4, keys4);
         keys4.run(&join_command(4)).success();
         labels.push(await_change(keys4, "three"));
@@ -176,7 +176,7 @@ fn either_of_two_may_be_off_and_a_forced_removal_holds() {
 
     assert_fails(&keys1.run(&remove_command(2)), 75, "add --force");
     assert_no_loss(&[web1], || {
-        let transcript = follow("### If a machine fails", machines, ANSWERS);
+        let transcript = follow("## If a machine fails", machines, ANSWERS);
         assert!(transcript.contains("Are all others off?"), "{transcript}");
     });
     labels.push(await_change(keys1, "forced"));
@@ -187,7 +187,7 @@ fn either_of_two_may_be_off_and_a_forced_removal_holds() {
     let forced = keys2.run("hsm setup --timeout 10 --remove-machine keys1.example.org --force");
     assert!(forced.code == Some(75) && !forced.stderr.contains("cluster without"), "{forced:?}");
     assert_fails(&keys2.run(&join_command(2)), 1, "was removed from the cluster");
-    follow("### Erase a key machine", machines, ANSWERS);
+    follow("## Erase a key machine", machines, ANSWERS);
     add_machine(keys1, 2, keys2);
     keys2.run(&join_command(2)).success();
     await_keys(keys2, &labels);
@@ -358,7 +358,7 @@ fn each_mistake_is_explained_and_each_step_can_be_interrupted() {
     assert_eq!(again["machines"], json!(["keys1.example.org", "keys2.example.org"]));
     assert_fails(&keys1.run(&add.replace("keys2.join", "other")), 1, "already a key machine");
 
-    follow("### Erase a key machine", &[("keys2", keys2)], ANSWERS);
+    follow("## Erase a key machine", &[("keys2", keys2)], ANSWERS);
     assert_fails(&keys2.run(join), 1, "this join file was used");
 }
 

@@ -12,7 +12,12 @@ use crate::setup::{
     machine, read, self_signed, write,
 };
 
-const PAGE: &str = include_str!("../../../../docs/key-machine.md");
+const PAGE: &str = concat!(
+    include_str!("../../../../docs/key-machine.md"),
+    include_str!("../../../../docs/key-cluster.md"),
+    include_str!("../../../../docs/key-recovery.md"),
+    include_str!("../../../../docs/key-machine-reference.md"),
+);
 const KEY_ANSWERS: &str = "/etc/key-machine.toml";
 const ENGINES_ONLY: &str = "hsm setup --timeout 100 --engines-only --answers /etc/key-machine.toml";
 const OWN_CA: &str = "/etc/hsm-proxy/ca.pem";
@@ -226,7 +231,7 @@ fn the_guide_leads_through_setup_removal_and_restore() {
     let uid = keys.run("id -u hsm-engine").success();
     new.run(&format!("useradd --system --uid {} other", uid.trim())).success();
     drop(keys);
-    let transcript = follow("### Replace the key machine", &[("keys", &new)], &answers);
+    let transcript = follow("## Restore from a backup", &[("keys", &new)], &answers);
     assert!(transcript.ends_with("admitted web machines: web2\n"), "{transcript}");
     await_success(web2, &visit(8443));
     assert_fails(&web2.run(&format!("hsm {STOLEN} key list")), 69, "CertificateRevoked");

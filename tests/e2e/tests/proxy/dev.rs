@@ -13,7 +13,7 @@ use hsm_e2e::page::{Step, steps};
 use hsm_e2e::{Browser, CommandOutput, Program, Upstream, address, binary, run, tool, wait};
 use rustix::process::Signal;
 
-use crate::recipes::toml_by_heading;
+use crate::examples::complete_examples;
 use crate::testbed::{USERS, read_page};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -316,7 +316,7 @@ fn the_dev_of_another_user_counts_only_in_that_users_directories() {
 #[ignore = "slow"]
 fn each_example_starts_or_names_its_missing_file() {
     let project = tempfile::tempdir().unwrap();
-    for (name, example) in toml_by_heading("examples.md") {
+    for (name, example) in complete_examples() {
         fs::write(project.path().join("proxy.toml"), &example).unwrap();
         let dev = Dev::try_start(project.path(), WITH_CONFIG);
         let missing = ["/srv/app", "/srv/errors", "/etc/hsm-proxy/admin.htpasswd"]
@@ -352,7 +352,7 @@ fn chromium_is_served_two_hosts_and_a_protected_route() {
 fn chromium_follows_redirects_within_dev_while_it_trusts_the_ca() {
     let project = tempfile::tempdir().unwrap();
     let application = Upstream::with_page("the local application");
-    let example = toml_by_heading("examples.md")["Redirect www to the bare domain"]
+    let example = complete_examples()["Redirect www to the bare domain"]
         .replace("http://127.0.0.1:3000", &application.url());
     fs::write(project.path().join("proxy.toml"), example).unwrap();
     let dev = Dev::start(project.path(), WITH_CONFIG);

@@ -6,29 +6,22 @@ mod syntax;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 
-use hsm_bench_clients::http3::tls_config_with_ca;
 use hsm_e2e::{Authority, AuthorityOptions, AuthorityTools, Program, Stack, address, binary, wait};
 use rustix::process::{Signal, kill_process};
-use rustls::{ClientConnection, StreamOwned};
 use toml::Table;
 
 use crate::recipes::{Application, adapt_to_test, toml_by_heading};
-use crate::testbed::{self, Client, Request, USERS, read_toml};
+use crate::testbed::{self, Client, Request, USERS, read_page, read_toml};
 use cloudflare::Cloudflare;
-
-/// PostgreSQL's `SSLRequest`: its length and its code.
-const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 
 #[test]
 #[ignore = "needs pebble, python3"]
 fn each_example_gets_its_certificates_and_serves_requests() {
-    let examples = toml_by_heading("examples.md");
+    let examples = complete_examples();
     let applications: BTreeMap<String, Application> = read_toml("examples/checks.toml");
     assert_eq!(Vec::from_iter(examples.keys()), Vec::from_iter(applications.keys()));
     let directory = tempfile::tempdir().unwrap();
@@ -38,6 +31,24 @@ fn each_example_gets_its_certificates_and_serves_requests() {
         environment.check(example, &applications[name]);
     }
     assert_eq!(environment.cloudflare.created(), 2, "for the domain and for its wildcard");
+}
+
+/// Returns each example by its heading, merged with the tables at the top of the page.
+pub(crate) fn complete_examples() -> BTreeMap<String, String> {
+    let page = read_page("examples.md");
+    let common = page.split("```").find_map(|block| block.strip_prefix("toml\n")).unwrap();
+    let common: BTreeMap<String, Table> = toml::from_str(common).unwrap();
+    let mut examples = toml_by_heading("examples.md");
+    for example in examples.values_mut() {
+        let mut config: Table = example.parse().unwrap();
+        for (name, table) in &common {
+            for (key, value) in table {
+                testbed::set(&mut config, name, key, value.clone());
+            }
+        }
+        *example = config.to_string();
+    }
+    examples
 }
 
 /// The engines, the CA and the DNS provider, and the addresses that each proxy uses in turn.
@@ -50,12 +61,11 @@ struct Environment {
     tls: SocketAddr,
     plain: SocketAddr,
     admin: SocketAddr,
-    stream: SocketAddr,
 }
 
 impl Environment {
     fn start(directory: &Path) -> Self {
-        let [tls, plain, admin, stream] = address::free();
+        let [tls, plain, admin] = address::free();
         let options = AuthorityOptions {
             http_port: plain.port(),
             tls_port: tls.port(),
@@ -68,7 +78,7 @@ impl Environment {
         let root = authority.root();
         let cloudflare = Cloudflare::start(Some(authority.name_server().1));
         let hook = cloudflare.install_hook(directory);
-        Self { stack: Stack::start(), authority, root, cloudflare, hook, tls, plain, admin, stream }
+        Self { stack: Stack::start(), authority, root, cloudflare, hook, tls, plain, admin }
     }
 
     fn check(&self, example: &str, application: &Application) {
@@ -87,21 +97,19 @@ impl Environment {
         let proxy = Proxy::start(&config, directory);
         address::await_port("the proxy", self.admin);
 
-        for host in ["site", "stream"].into_iter().flat_map(|kind| first_hosts(&config, kind)) {
+        for host in first_hosts(&config) {
             let certificate = directory.join(format!("acme/{host}.pem"));
             wait::eventually(&format!("{host} has a certificate"), || certificate.exists());
         }
         // The automatic reload would take two seconds.
         kill_process(proxy.program.pid(), Signal::HUP).unwrap();
         let mut client = Client::new(self.tls, &self.root);
-        for host in first_hosts(&config, "site") {
+        for host in first_hosts(&config) {
             // The proxy answers this method itself, so no upstream records it.
             let probe = Request::new("TRACE", host, "/");
             wait::eventually(&format!("{host} is served"), || client.send(&probe).is_ok());
         }
-        for host in first_hosts(&config, "stream") {
-            wait::eventually(&format!("{host} relays"), || self.request_on_stream(host).is_ok());
-        }
+
         let mut client = Client::new(self.tls, &self.root);
         let failures = application.check(&mut client, &servers, &directory.join("access.log"));
         assert!(failures.is_empty(), "{}", failures.join("\n"));
@@ -121,10 +129,7 @@ impl Environment {
                 *addresses = vec![address.to_string()].into();
             }
         }
-        if let Some(streams) = config.get_mut("stream") {
-            streams[0]["listen"] = vec![self.stream.to_string()].into();
-            streams[0]["allow"] = vec!["127.0.0.1"].into();
-        }
+
         testbed::set(config, "proxy", "admin-listen", self.admin.to_string());
         testbed::set(config, "proxy", "accept-forwarded-from", vec!["127.0.0.1"]);
         testbed::set(config, "proxy", "workers", 1);
@@ -146,25 +151,6 @@ impl Environment {
             testbed::set(config, "acme", "dns-delay", "0s");
             testbed::set(config, "acme", "dns-name-servers", name_server);
         }
-    }
-
-    /// Starts TLS as a PostgreSQL client does, and then sends a request to the echo server.
-    fn request_on_stream(&self, host: &str) -> std::io::Result<()> {
-        let mut socket = TcpStream::connect(self.stream)?;
-        socket.set_read_timeout(Some(wait::DEFAULT_TIMEOUT))?;
-        socket.write_all(&SSL_REQUEST)?;
-        let mut answer = [0];
-        socket.read_exact(&mut answer)?;
-        assert_eq!(&answer, b"S");
-        let mut config = tls_config_with_ca(&self.root).unwrap();
-        config.alpn_protocols.clear();
-        let tls = ClientConnection::new(Arc::new(config), host.to_owned().try_into().unwrap());
-        let mut stream = StreamOwned::new(tls.unwrap(), socket);
-        stream.write_all(b"GET / HTTP/1.1\r\n\r\n")?;
-        let mut status = [0; 12];
-        stream.read_exact(&mut status)?;
-        assert_eq!(&status, b"HTTP/1.1 200");
-        Ok(())
     }
 }
 
@@ -194,9 +180,8 @@ impl Drop for Proxy {
     }
 }
 
-/// Returns the first host of each `[[site]]` or `[[stream]]`.
-fn first_hosts<'a>(config: &'a Table, kind: &str) -> Vec<&'a str> {
-    let tables = config.get(kind).into_iter().flat_map(|tables| tables.as_array().unwrap());
-    let hosts = tables.map(|table| &table["host"]);
+/// Returns the first host of each `[[site]]`.
+fn first_hosts(config: &Table) -> Vec<&str> {
+    let hosts = config["site"].as_array().unwrap().iter().map(|site| &site["host"]);
     hosts.map(|host| host.get(0).unwrap_or(host).as_str().unwrap()).collect()
 }

@@ -11,6 +11,7 @@ use std::process::Command;
 use hsm_e2e::{CommandOutput, binary, run, write_private};
 use toml::Table;
 
+use super::complete_examples;
 use crate::testbed::{self, read_page, source_path};
 
 /// The name of a table that no program knows, and that sorts after those that they know.
@@ -39,10 +40,9 @@ fn complete_configurations_listen_on_port_443_and_get_no_warning() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("example.toml");
     let mut count = 0;
-    for Example { page, text } in Example::all() {
-        if !["../README.md", "examples.md"].contains(&&*page) {
-            continue;
-        }
+    let readme = Example::all().into_iter().filter(|example| example.page == "../README.md");
+    let readme = readme.map(|Example { page, text }| (page, text));
+    for (page, text) in readme.chain(complete_examples()) {
         let config: Table = text.parse().unwrap();
         let listen = config.get("proxy").and_then(|proxy| proxy.get("listen"));
         assert_eq!(listen, Some(&vec!["0.0.0.0:443", "[::]:443"].into()), "{page}:\n{text}");
@@ -104,7 +104,7 @@ impl Example {
             (Some("hsm-kms"), _) | (None, "kms-transit.md") => Reader::Kms,
             (Some("hsm"), _) => Reader::Pkcs11,
             (_, "setup.md" | "first-site.md") if !self.text.contains("[[site]]") => return None,
-            (_, "quick-start.md" | "key-machine.md") => return None,
+            (_, "quick-start.md" | "key-machine-reference.md") => return None,
             _ if self.text.contains("\nweb-server = ") => return None,
             _ => Reader::Proxy,
         })
