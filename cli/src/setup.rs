@@ -6,7 +6,6 @@
 use std::fs::File;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 use hsm_certs::DnsName;
@@ -28,6 +27,7 @@ mod certificate;
 mod client_directory;
 mod clients;
 mod cluster;
+mod context;
 mod device;
 mod device_commands;
 mod diagnostics;
@@ -51,7 +51,6 @@ mod ports;
 mod program;
 mod proxy;
 mod recovery;
-mod report;
 mod restore;
 mod saved;
 mod service;
@@ -66,6 +65,7 @@ use anchor::Anchor;
 use answers::{Answers, NO_IMPORT_INTO_DEVICE, SAVED_ANSWERS, Source, UnsealAnswer};
 use clients::Clients;
 use cluster::{Cluster, Location};
+use context::Context;
 use device::{NewDevice, Variable};
 use engines::{Requirements, Settings};
 use join::Remote;
@@ -75,7 +75,6 @@ use key_cluster::{KeyCluster, MachineFile, ProvisionedMember, WithoutMajority};
 use key_machine::KeyMachine;
 use link::Link;
 use proxy::Proxy;
-use report::Report;
 use restore::Restore;
 use service::{PROXY_CONFIGURATION, Service};
 use trust::Owners;
@@ -189,7 +188,8 @@ impl Setup {
         if let Some(backup) = &self.restore {
             return self.restore(backup, connection);
         }
-        let key_cluster = KeyCluster { connection, report: &Report::default() };
+        let context = &Context::new(connection.timeout());
+        let key_cluster = KeyCluster { connection, context };
         if let Some(address) = &self.remove_machine {
             let _lock = begin_with_admin(connection)?;
             let action = if self.force { WithoutMajority::Force } else { WithoutMajority::Refuse };
@@ -223,27 +223,25 @@ impl Setup {
         let new_device = new_device
             .map(|uri| NewDevice::new(uri, &self.device_env, self.pin_file.as_deref()))
             .transpose()?;
-        let timeout = connection.timeout();
-        let report = &Report::default();
         if self.list {
             require_root("hsm setup")?;
-            return on_key_machine(timeout, report, listing::run);
+            return on_key_machine(context, listing::run);
         }
         let _lock = begin("hsm setup")?;
         if let Some(name) = self.add_proxy.as_ref().or(self.remove_proxy.as_ref()) {
-            on_key_machine(timeout, report, |settings, anchor| {
+            on_key_machine(context, |settings, anchor| {
                 if let Some(directory) = &settings.allow_clients
                     && self.remove_proxy.is_some()
                     && !files::exists(SAVED_KEY_ANSWERS.as_ref())
                 {
-                    match clients::are_recorded(settings, timeout) {
+                    match clients::are_recorded(settings, context) {
                         Ok(true) => {}
                         Ok(false) => {
-                            return client_directory::remove(directory, name, settings, report);
+                            return client_directory::remove(directory, name, settings, context);
                         }
                         Err(cause) => {
                             return client_directory::remove_offline(
-                                directory, name, &cause, report,
+                                directory, name, &cause, context,
                             );
                         }
                     }
@@ -255,19 +253,18 @@ impl Setup {
                 }
             })
         } else if self.engines_only {
-            self.key_machine(new_device, timeout, report)
+            self.key_machine(new_device, context)
         } else if self.join.is_some() || Remote::is_installed() {
-            self.web_machine(join_file.as_ref(), timeout, report)
+            self.web_machine(join_file.as_ref(), context)
         } else {
-            self.single_machine(new_device, timeout, report)
+            self.single_machine(new_device, context)
         }
     }
 
     fn single_machine(
         &self,
         new_device: Option<NewDevice>,
-        timeout: Duration,
-        report: &Report,
+        context: &Context,
     ) -> Result<Output, CliError> {
         let engine_program = program::find("hsm-engine")?;
         let proxy_program = program::find("hsm-proxy")?;
@@ -276,11 +273,11 @@ impl Setup {
         let engine_settings = Settings::read()?;
         let offers_tpm = self.check_unseal(&engine_settings)?;
         let engines = interview::Engines::Local { has_device: device_name.is_some(), offers_tpm };
-        let answers = self.answers(&proxy_program, engines, report)?;
-        let unseal = self.unseal(answers.unseal, &engine_settings, report)?;
+        let answers = self.answers(&proxy_program, engines, context)?;
+        let unseal = self.unseal(answers.unseal, &engine_settings, context)?;
 
         // Find mistakes in the answers before creating anything or prompting for passwords.
-        let mut proxy = Proxy::plan(&proxy_program, &answers, None, report)?;
+        let mut proxy = Proxy::plan(&proxy_program, &answers, None, context)?;
         cluster::check_admin_name(&answers, proxy.user())?;
         let needs_import =
             answers.certificate_files().iter().any(|site| !files::exists(&site.copy));
@@ -291,16 +288,17 @@ impl Setup {
         let web_server =
             answers.web_server.map(|kind| WebServer::plan(kind, proxy.user())).transpose()?;
 
-        let (engine_account, proxy_account) = ensure_accounts(&answers, report)?;
+        let (engine_account, proxy_account) = ensure_accounts(&answers, context)?;
         let engine_service = Service::engine(engine_program, &engine_account);
         let proxy_service = Service::proxy(proxy_program, &proxy_account);
 
         let link =
-            device_name.map(|name| Link::prepare(name, &engine_account, report)).transpose()?;
+            device_name.map(|name| Link::prepare(name, &engine_account, context)).transpose()?;
         if let Some(link) = &link {
             let sockets = engine_settings.socket_dir.as_deref();
-            let rate = new_device.map(|device| device.ensure(link, sockets, report)).transpose()?;
-            proxy.limit_clients(rate.flatten(), report);
+            let rate =
+                new_device.map(|device| device.ensure(link, sockets, context)).transpose()?;
+            proxy.limit_clients(rate.flatten(), context);
         }
         let link = link.as_ref();
         let requirements = Requirements {
@@ -311,25 +309,26 @@ impl Setup {
             recovery_dir,
             backup_recipient: answers.backup_recipient,
         };
-        let sockets = engines::ensure(&engine_service, &requirements, timeout, report)?;
+        let sockets = engines::ensure(&engine_service, &requirements, context)?;
         proxy.use_sockets(&sockets);
         let location = Location::Local { sockets: &sockets, proxy_account: Some(&proxy_account) };
-        let cluster = Cluster { location, timeout, proxy_user: proxy.user(), link, report };
+        let cluster = Cluster { location, proxy_user: proxy.user(), link, context };
         cluster.await_device()?;
         let ca_password = cluster.ensure(&proxy_account, &answers)?;
-        certificate::ensure(&cluster, &proxy_account, &answers, ca_password, report)?;
-        let url = proxy.ensure(&proxy_service, timeout, report)?;
+        certificate::ensure(&cluster, &proxy_account, &answers, ca_password, context)?;
+        let url = proxy.ensure(&proxy_service, context)?;
         match web_server {
-            Some(server) => server.ensure(&answers.hosts[0], proxy.user(), &engine_account, report),
-            None => Ok(finish_site(&answers, &proxy, &url, report)),
+            Some(server) => {
+                server.ensure(&answers.hosts[0], proxy.user(), &engine_account, context)
+            }
+            None => Ok(finish_site(&answers, &proxy, &url, context)),
         }
     }
 
     fn key_machine(
         &self,
         new_device: Option<NewDevice>,
-        timeout: Duration,
-        report: &Report,
+        context: &Context,
     ) -> Result<Output, CliError> {
         check_may_hold_keys()?;
         let program = program::find("hsm-engine")?;
@@ -337,22 +336,22 @@ impl Setup {
         let settings = Settings::read()?;
         // A machine that was added by hand to a key machine's cluster may become its equal.
         if let Err(refusal) = network::check_has_no_other_clients(&settings)
-            && !clients::are_recorded(&settings, timeout)?
+            && !clients::are_recorded(&settings, context)?
         {
             return Err(refusal);
         }
         let offers_tpm = self.check_unseal(&settings)?;
-        let answers = KeyAnswers::obtain(self.answers.as_deref(), offers_tpm, report)?;
-        let unseal = self.unseal(answers.unseal, &settings, report)?;
+        let answers = KeyAnswers::obtain(self.answers.as_deref(), offers_tpm, context)?;
+        let unseal = self.unseal(answers.unseal, &settings, context)?;
 
-        let engine_account = &Account::ensure("hsm-engine", None, report)?;
+        let engine_account = &Account::ensure("hsm-engine", None, context)?;
         let service = Service::engine(program, engine_account);
         let link =
-            device_name.map(|name| Link::prepare(name, engine_account, report)).transpose()?;
+            device_name.map(|name| Link::prepare(name, engine_account, context)).transpose()?;
         let link = link.as_ref();
         if let (Some(link), Some(device)) = (link, new_device) {
-            device.ensure(link, settings.socket_dir.as_deref(), report)?;
-            report.warn(format_args!(
+            device.ensure(link, settings.socket_dir.as_deref(), context)?;
+            context.warn(format_args!(
                 "one client can use up the device unless each proxy limits it: see docs/devices.md"
             ));
         }
@@ -365,12 +364,12 @@ impl Setup {
             recovery_dir,
             backup_recipient: answers.backup_recipient,
         };
-        let sockets = &engines::ensure(&service, &requirements, timeout, report)?;
+        let sockets = &engines::ensure(&service, &requirements, context)?;
         let location = Location::Local { sockets, proxy_account: None };
-        let proxy_user = &key_machine::proxy_user(sockets, timeout)?;
-        let cluster = &Cluster { location, timeout, proxy_user, link, report };
+        let proxy_user = &key_machine::proxy_user(sockets, context)?;
+        let cluster = &Cluster { location, proxy_user, link, context };
         cluster.await_device()?;
-        let anchor = &Anchor { engine_account, sockets, timeout, report };
+        let anchor = &Anchor { engine_account, sockets, context };
         let machine = KeyMachine { cluster, anchor, answers: &answers };
         machine.ensure(None)?;
         let settings = Settings::read()?;
@@ -384,58 +383,53 @@ impl Setup {
         clients.finish(&format!("{listening}. {next}"))
     }
 
-    fn web_machine(
-        &self,
-        file: Option<&JoinFile>,
-        timeout: Duration,
-        report: &Report,
-    ) -> Result<Output, CliError> {
+    fn web_machine(&self, file: Option<&JoinFile>, context: &Context) -> Result<Output, CliError> {
         if self.device.is_some() || self.unseal.is_some() {
             let problem = "--device and --unseal are for the key machine that this one has joined";
             return Err(CliError::Usage(problem.to_owned()));
         }
         let program = program::find("hsm-proxy")?;
         let remote = &match self.join.as_deref().zip(file) {
-            Some((path, file)) => Remote::from_join_file(path, file, timeout, report)?,
-            None => Remote::from_installed(timeout, report)?,
+            Some((path, file)) => Remote::from_join_file(path, file, context)?,
+            None => Remote::from_installed(context)?,
         };
-        let answers = self.answers(&program, interview::Engines::Remote, report)?;
+        let answers = self.answers(&program, interview::Engines::Remote, context)?;
         if answers.web_server.is_some() {
             let problem = "`web-server` needs engines on this machine";
             return Err(CliError::setup(CliError::USAGE, problem, answers.advice()));
         }
         if let Some(file) = answers.admin_password_file.as_ref().filter(|it| it.exists()) {
-            report.warn(format_args!(
+            context.warn(format_args!(
                 "move {} off this machine, which needs no admin",
                 file.display()
             ));
         }
-        let proxy = Proxy::plan(&program, &answers, Some(remote), report)?;
+        let proxy = Proxy::plan(&program, &answers, Some(remote), context)?;
         certificate::check_files(&answers)?;
         let location = Location::Remote(remote);
-        let cluster = Cluster { location, timeout, proxy_user: &remote.user, link: None, report };
+        let cluster = Cluster { location, proxy_user: &remote.user, link: None, context };
         cluster.check_has_ca(&answers)?;
         if proxy.uses_other_engines(remote) {
-            remote.check_replaces_local_engines(timeout)?;
+            remote.check_replaces_local_engines(context)?;
         }
 
         // The proxy's unit names the engines' group.
-        let (_, account) = ensure_accounts(&answers, report)?;
+        let (_, account) = ensure_accounts(&answers, context)?;
         if let Some(file) = file {
-            join::install(file, &account, report)?;
+            join::install(file, &account, context)?;
         }
         if proxy.uses_other_engines(remote) {
             return Err(proxy.missing_table());
         }
-        join::disable_local_engines(report)?;
-        remote.warn_of_unused_password(report);
-        certificate::ensure(&cluster, &account, &answers, None, report)?;
-        let url = proxy.ensure(&Service::proxy(program, &account), timeout, report)?;
-        remote.confirm_certificate(timeout, report)?;
+        join::disable_local_engines(context)?;
+        remote.warn_of_unused_password(context);
+        certificate::ensure(&cluster, &account, &answers, None, context)?;
+        let url = proxy.ensure(&Service::proxy(program, &account), context)?;
+        remote.confirm_certificate(context)?;
         if let Some(path) = self.join.as_deref().filter(|it| !files::is_inherited_descriptor(it)) {
-            report.warn(format_args!("delete {} here and on the key machine", path.display()));
+            context.warn(format_args!("delete {} here and on the key machine", path.display()));
         }
-        Ok(finish_site(&answers, &proxy, &url, report))
+        Ok(finish_site(&answers, &proxy, &url, context))
     }
 
     fn restore(&self, backup: &Path, connection: &Connection) -> Result<Output, CliError> {
@@ -452,9 +446,9 @@ impl Setup {
         if self.engines_only {
             check_may_hold_keys()?;
         }
-        let report = &Report::default();
+        let context = &Context::new(connection.timeout());
         let answers = self.answers.as_deref().map(KeyAnswers::read).transpose()?;
-        let unseal = self.unseal(answers.and_then(|it| it.unseal), &Settings::read()?, report)?;
+        let unseal = self.unseal(answers.and_then(|it| it.unseal), &Settings::read()?, context)?;
         let restore = Restore {
             backup,
             saved: self.saved.as_deref(),
@@ -467,7 +461,7 @@ impl Setup {
             is_key_machine: self.engines_only,
             answers: self.answers.as_deref(),
         };
-        restore.run(connection, report)
+        restore.run(connection, context)
     }
 
     /// Checks `--unseal`, and returns whether the interview offers the TPM instead.
@@ -486,13 +480,13 @@ impl Setup {
         &self,
         answer: Option<UnsealAnswer>,
         settings: &Settings,
-        report: &Report,
+        context: &Context,
     ) -> Result<Option<AutoUnseal>, CliError> {
         if answer.is_none() || self.unseal.is_some() {
             return Ok(self.unseal);
         }
         if settings.has_store() {
-            unseal::warn_without_tpm(report);
+            unseal::warn_without_tpm(context);
             return Ok(None);
         }
         if !unseal::has_tpm_credential() && !std::io::stderr().is_terminal() {
@@ -519,46 +513,45 @@ impl Setup {
         &self,
         proxy: &Path,
         engines: interview::Engines,
-        report: &Report,
+        context: &Context,
     ) -> Result<Answers, CliError> {
         if let Some(path) = &self.answers {
             return Answers::read(path, proxy);
         }
         let path = Path::new(SAVED_ANSWERS);
-        files::ensure(path, files::PUBLIC, report, || interview::run(proxy, engines))?;
+        files::ensure(path, files::PUBLIC, context, || interview::run(proxy, engines))?;
         Answers::read(path, proxy)
     }
 }
 
 /// Runs a command that needs the engines of a key machine.
 fn on_key_machine(
-    timeout: Duration,
-    report: &Report,
+    context: &Context,
     command: impl FnOnce(&Settings, &Anchor<'_>) -> Result<Output, CliError>,
 ) -> Result<Output, CliError> {
     let settings = Settings::read()?;
     let Some(engine_account) = &Account::find("hsm-engine") else {
         return Err(clients::not_a_key_machine("it has no user hsm-engine"));
     };
-    command(&settings, &Anchor { engine_account, sockets: settings.sockets(), timeout, report })
+    command(&settings, &Anchor { engine_account, sockets: settings.sockets(), context })
 }
 
 /// Returns the system users of the engines and of the proxy.
-fn ensure_accounts(answers: &Answers, report: &Report) -> Result<(Account, Account), CliError> {
-    let engine = Account::ensure("hsm-engine", None, report)?;
-    let proxy = Account::ensure("hsm-proxy", Some(&engine), report)?;
+fn ensure_accounts(answers: &Answers, context: &Context) -> Result<(Account, Account), CliError> {
+    let engine = Account::ensure("hsm-engine", None, context)?;
+    let proxy = Account::ensure("hsm-proxy", Some(&engine), context)?;
     if let Source::Nginx(import) = &answers.source {
         import.check_readable(&proxy)?;
     }
     Ok((engine, proxy))
 }
 
-fn finish_site(answers: &Answers, proxy: &Proxy<'_>, url: &str, report: &Report) -> Output {
+fn finish_site(answers: &Answers, proxy: &Proxy<'_>, url: &str, context: &Context) -> Output {
     if let Source::Nginx(import) = &answers.source {
-        import.report_remaining_steps(proxy.listen(), report);
+        import.report_remaining_steps(proxy.listen(), context);
     }
-    loopback::warn(&answers.to, report);
-    report.finish(url)
+    loopback::warn(&answers.to, context);
+    context.finish(url)
 }
 
 fn check_may_hold_keys() -> Result<(), CliError> {

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use super::context::Context;
 use super::files;
-use super::report::Report;
 use super::service::{LOGROTATE_DIRECTORY, warn_without_logrotate};
 use crate::account::Account;
 use crate::error::CliError;
@@ -17,20 +17,20 @@ const DIRECTORY: &str = "/var/log/hsm-proxy";
 pub(super) fn ensure_rotation(
     logs: &BTreeSet<&Path>,
     proxy: &Account,
-    report: &Report,
+    context: &Context,
 ) -> Result<(), CliError> {
     let directory = Path::new(DIRECTORY);
     let (covered, others): (Vec<&Path>, _) = logs.iter().copied().partition(|log| {
         log.parent() == Some(directory) && log.extension().is_some_and(|it| it == "log")
     });
     for log in others {
-        report.note(format_args!("setup does not rotate {}: see docs/setup.md", log.display()));
+        context.note(format_args!("setup does not rotate {}: see docs/setup.md", log.display()));
     }
     if !files::exists(directory) {
         proxy.ensure_directory(directory, 0o750)?;
     }
     if !covered.is_empty() {
-        warn_without_logrotate(DIRECTORY, report);
+        warn_without_logrotate(DIRECTORY, context);
     }
     // logrotate rejects a second rule for the same file.
     let mut rules = fs::read_dir(LOGROTATE_DIRECTORY).into_iter().flatten().flatten();
@@ -38,7 +38,7 @@ pub(super) fn ensure_rotation(
     if rules.any(|rule| files::read_text(&rule.path()).is_ok_and(|text| text.contains(&prefix))) {
         return Ok(());
     }
-    files::ensure(&Path::new(LOGROTATE_DIRECTORY).join(proxy.name), files::PUBLIC, report, || {
+    files::ensure(&Path::new(LOGROTATE_DIRECTORY).join(proxy.name), files::PUBLIC, context, || {
         Ok(include_str!("../../../deploy/packaging/hsm-proxy/logrotate"))
     })
 }

@@ -4,9 +4,9 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
+use super::context::Context;
 use super::files;
 use super::program::{command, query, run};
-use super::report::Report;
 use super::trust::{Kind, Owners};
 use crate::account::Account;
 use crate::error::CliError;
@@ -18,17 +18,17 @@ impl Account {
     pub(super) fn ensure(
         name: &'static str,
         member_of: Option<&Self>,
-        report: &Report,
+        context: &Context,
     ) -> Result<Self, CliError> {
         if Self::find(name).is_some() {
-            report.kept(format_args!("system user {name}"));
+            context.kept(format_args!("system user {name}"));
         } else {
             let has_group = query("getent", &["group", name]).is_some();
             let group: &[&str] = if has_group { &["--gid", name] } else { &["--user-group"] };
             let mut add = command("useradd");
             add.args(["--system", "--shell", "/usr/sbin/nologin"]).args(group).arg(name);
             run(&mut add, MANUAL_ADVICE)?;
-            report.created(format_args!("system user {name}"));
+            context.created(format_args!("system user {name}"));
         }
         let mut account = Self::find(name).ok_or_else(|| {
             CliError::setup(
@@ -38,14 +38,14 @@ impl Account {
             )
         })?;
         if let Some(other) = member_of.filter(|other| !account.groups.contains(&other.gid)) {
-            account.join_group(other.gid, report)?;
+            account.join_group(other.gid, context)?;
             account.groups.push(other.gid);
         }
         Ok(account)
     }
 
     /// Adds the user to a group, unless it is a member. Only new processes are affected.
-    pub(super) fn join_group(&self, gid: u32, report: &Report) -> Result<(), CliError> {
+    pub(super) fn join_group(&self, gid: u32, context: &Context) -> Result<(), CliError> {
         if self.groups.contains(&gid) {
             return Ok(());
         }
@@ -53,7 +53,7 @@ impl Account {
         run(command("usermod").args(["--append", "--groups", &number, self.name]), MANUAL_ADVICE)?;
         let entry = query("getent", &["group", &number]).unwrap_or(number);
         let group = entry.split(':').next().unwrap_or_default();
-        report.created(format_args!("membership of {} in group {group}", self.name));
+        context.created(format_args!("membership of {} in group {group}", self.name));
         Ok(())
     }
 

@@ -4,7 +4,6 @@
 //! web machine can neither use nor lock that account, and root needs no password for it.
 
 use std::path::Path;
-use std::time::Duration;
 
 use hsm_certs::{
     AlternativeName, CaProfile, Certificate, CertificateRequest, ClientKey, ClientProfile, Days,
@@ -19,7 +18,7 @@ use time::OffsetDateTime;
 
 use super::certificate::{ensure_key_of, read_chain, sha256, valid_for};
 use super::cluster::{Cluster, Session};
-use super::report::Report;
+use super::context::Context;
 use super::{engines, files};
 use crate::account::Account;
 use crate::cert;
@@ -40,8 +39,7 @@ const DAYS: u32 = 7300;
 pub(super) struct Anchor<'a> {
     pub(super) engine_account: &'a Account,
     pub(super) sockets: &'a Path,
-    pub(super) timeout: Duration,
-    pub(super) report: &'a Report,
+    pub(super) context: &'a Context,
 }
 
 impl Anchor<'_> {
@@ -53,7 +51,7 @@ impl Anchor<'_> {
     /// machine may have replaced that anchor.
     pub(super) fn check_is_trusted(&self) -> Result<(), CliError> {
         let path = Path::new(FILE);
-        let mut client = engines::connect(self.sockets, self.timeout)?;
+        let mut client = engines::connect(self.sockets, self.context.timeout)?;
         let list = client.call(&ListClients { after: None })?;
         if files::exists(path) && read_chain(path)?.der() == list.trust_anchor {
             return Ok(());
@@ -62,7 +60,7 @@ impl Anchor<'_> {
         if list.enforced_by.is_some() {
             let anchor = Certificate::from_pem(&list.trust_anchor)?;
             files::replace(path, anchor.pem().as_bytes(), files::PUBLIC)?;
-            self.report.created(FILE);
+            self.context.created(FILE);
             return Ok(());
         }
         Err(CliError::setup(
@@ -105,16 +103,16 @@ impl Anchor<'_> {
             return cluster.create(admin, &name, None, Some(uid));
         }
         admin.borrow_mut().call(&UserSetPeerUid { name: name.clone(), peer_uid: Some(uid) })?;
-        self.report.created(format_args!("login of {name} by uid {uid}"));
+        self.context.created(format_args!("login of {name} by uid {uid}"));
         Ok(())
     }
 
     /// Creates the anchor unless it exists, and gives the cluster a certificate from it.
     pub(super) fn certify_cluster(&self, admin: &Session) -> Result<(), CliError> {
-        files::ensure(FILE.as_ref(), files::PUBLIC, self.report, || Ok(self.create(NAME)?.pem()))?;
+        files::ensure(FILE.as_ref(), files::PUBLIC, self.context, || Ok(self.create(NAME)?.pem()))?;
         let request = self.cluster_certificate(admin, &read_chain(FILE.as_ref())?)?;
         admin.borrow_mut().call(&request)?;
-        self.report.created("the cluster's certificate");
+        self.context.created("the cluster's certificate");
         Ok(())
     }
 
@@ -123,7 +121,7 @@ impl Anchor<'_> {
         self.as_user(|engine| {
             let algorithm = KeyAlgorithm::MlDsa87;
             let key =
-                ensure_key_of(algorithm, engine.direct()?, label, Attributes::SIGN, self.report)?;
+                ensure_key_of(algorithm, engine.direct()?, label, Attributes::SIGN, self.context)?;
             let name = format!("hsm-engine CA {}", key.info().id).parse();
             let profile = CaProfile::new(name.map_err(hsm_certs::Error::from)?, valid_for(DAYS)?);
             Ok(root_ca(&key, &CaProfile { path_length: Some(0), ..profile })?)
@@ -195,7 +193,7 @@ impl Anchor<'_> {
             let guarded = cert::guard_own_key(session, anchor);
             let recorded = cert::Registry::new(anchor)?.record(session, &issued);
             for warning in [guarded, recorded].into_iter().flatten() {
-                self.report.warn(warning);
+                self.context.warn(warning);
             }
             Ok(issued)
         })
@@ -206,7 +204,8 @@ impl Anchor<'_> {
         work: impl FnOnce(&UserClient) -> Result<T, CliError> + Send,
     ) -> Result<T, CliError> {
         self.engine_account.impersonate(|| {
-            Connection::with_peer_login(Self::user(), self.sockets, self.timeout).as_user(work)
+            Connection::with_peer_login(Self::user(), self.sockets, self.context.timeout)
+                .as_user(work)
         })
     }
 }

@@ -7,9 +7,9 @@ use hsm_certs::{Certificate, to_pem};
 use keycore_wire::{AddClusterCertificate, KeyAlgorithm, RefusalCode, SetClusterCertificate};
 
 use super::clients::{self, Clients};
+use super::context::Context;
 use super::files;
 use super::key_machine::KeyMachine;
-use super::report::Report;
 use crate::error::CliError;
 
 /// The label of the new anchor's key.
@@ -27,7 +27,7 @@ const NEXT_CERTIFICATE: &str = "/etc/hsm-engine/next-certificate.pem";
 pub(super) fn advance(machine: &KeyMachine<'_>, clients: &Clients<'_>) {
     if let Err(error) = try_advance(machine, clients) {
         let advice = error.advice().map(|advice| format!("; {advice}")).unwrap_or_default();
-        machine.anchor.report.warn(format_args!(
+        machine.anchor.context.warn(format_args!(
             "any P-256 trust anchor, which is no longer recommended, is NOT replaced yet: \
              {error}{advice}"
         ));
@@ -45,7 +45,7 @@ fn try_advance(machine: &KeyMachine<'_>, clients: &Clients<'_>) -> Result<(), Cl
         return Ok(());
     }
     if is_old && !files::exists(ANNOUNCED.as_ref()) {
-        anchor.report.warn(
+        anchor.context.warn(
             "the P-256 trust anchor is no longer recommended. Once all machines are upgraded, and \
              you need no rollback, run this command again to replace it",
         );
@@ -56,7 +56,7 @@ fn try_advance(machine: &KeyMachine<'_>, clients: &Clients<'_>) -> Result<(), Cl
         if is_old { clients::admitted_names(&list) } else { clients::with_previous_anchor(&list) };
     if is_old || waiting.is_empty() {
         clients.check_all_are_current()?;
-        anchor.report.note("replacing the P-256 trust anchor, which rules out a rollback");
+        anchor.context.note("replacing the P-256 trust anchor, which rules out a rollback");
         let admin = answers.admin();
         cluster.as_password_user(&admin, admin.password()?, |session| {
             let new = if is_old { anchor.create(LABEL)? } else { current };
@@ -69,18 +69,18 @@ fn try_advance(machine: &KeyMachine<'_>, clients: &Clients<'_>) -> Result<(), Cl
             };
             match outcome.map_err(CliError::from) {
                 Err(error) if error.is_refusal(RefusalCode::QuorumRequired) => {
-                    save_for_approval(&request, option, anchor.report)
+                    save_for_approval(&request, option, anchor.context)
                 }
                 outcome => outcome.map(drop),
             }
         })?;
         anchor.check_is_trusted()?;
-        anchor.report.created("the cluster's certificate");
+        anchor.context.created("the cluster's certificate");
     }
     if waiting.is_empty() {
-        anchor.report.warn("the P-256 trust anchor is replaced: create a backup now");
+        anchor.context.warn("the P-256 trust anchor is replaced: create a backup now");
     } else {
-        anchor.report.warn(format_args!(
+        anchor.context.warn(format_args!(
             "the engines still accept the P-256 trust anchor, for {}. Upgrade each, run hsm setup \
              --add-proxy with its name, and --join there. Then run this command again",
             waiting.join(", ")
@@ -93,12 +93,12 @@ fn try_advance(machine: &KeyMachine<'_>, clients: &Clients<'_>) -> Result<(), Cl
 fn save_for_approval(
     request: &SetClusterCertificate,
     option: &str,
-    report: &Report,
+    context: &Context,
 ) -> Result<(), CliError> {
     for (path, der) in [(NEXT_ANCHOR, &request.trust_anchor), (NEXT_CERTIFICATE, &request.chain[0])]
     {
         // Existing files stay, because approvals for them may be pending.
-        files::ensure(path.as_ref(), files::PUBLIC, report, || Ok(to_pem("CERTIFICATE", der)))?;
+        files::ensure(path.as_ref(), files::PUBLIC, context, || Ok(to_pem("CERTIFICATE", der)))?;
     }
     Err(CliError::setup(
         CliError::REFUSED,

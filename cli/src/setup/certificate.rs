@@ -18,8 +18,8 @@ use time::OffsetDateTime;
 
 use super::answers::{Answers, CA_FILE, CertificateFiles, NO_IMPORT_INTO_DEVICE, site_name};
 use super::cluster::{Cluster, PasswordUser, Session};
+use super::context::Context;
 use super::proxy::STATE_DIRECTORY;
-use super::report::Report;
 use super::service::PROXY_CONFIGURATION;
 use super::trust::Kind;
 use super::{files, handshake};
@@ -58,18 +58,18 @@ pub(super) fn ensure(
     proxy_account: &Account,
     answers: &Answers,
     ca_password: Option<Secret>,
-    report: &Report,
+    context: &Context,
 ) -> Result<(), CliError> {
     for files in answers.certificate_files() {
         if files.is_interim {
-            ensure_interim(cluster, proxy_account, &files, &answers.advice(), report)?;
+            ensure_interim(cluster, proxy_account, &files, &answers.advice(), context)?;
         } else {
-            ensure_imported(cluster, &files, &answers.advice(), report)?;
+            ensure_imported(cluster, &files, &answers.advice(), context)?;
         }
     }
     if let Some(ca) = PasswordUser::ca(answers) {
         let path = answers.certificate_path();
-        files::ensure(&path, files::PUBLIC, report, || {
+        files::ensure(&path, files::PUBLIC, context, || {
             issue(cluster, answers, &ca, ca_password.map_or_else(|| ca.password(), Ok)?)
         })?;
         warn_if_key_may_have_a_copy(cluster, &path)?;
@@ -82,16 +82,16 @@ fn ensure_imported(
     cluster: &Cluster<'_>,
     CertificateFiles { certificate, key, hosts, copy, .. }: &CertificateFiles<'_>,
     advice: &str,
-    report: &Report,
+    context: &Context,
 ) -> Result<(), CliError> {
     let path = copy.as_path();
     let has_copy = files::exists(path);
     let source = if has_copy { path } else { *certificate };
     let chain = import(cluster, hosts, source, *key, advice)?;
-    files::ensure(path, files::PUBLIC, report, || Ok(chain.chain_pem()))?;
+    files::ensure(path, files::PUBLIC, context, || Ok(chain.chain_pem()))?;
     // An earlier run may have failed after making the copy.
     if !has_copy || !files::exists(Path::new(PROXY_CONFIGURATION)) {
-        report.warn(format_args!(
+        context.warn(format_args!(
             "{} is a copy, which renewals of {} don't update: install the hook under \
                  \"certbot\" in docs/tls.md, or remove the copy and rerun hsm setup each time. \
                  certbot --nginx and --standalone can't renew while the proxy listens on port 80",
@@ -102,13 +102,13 @@ fn ensure_imported(
     if read_chain(certificate).is_ok_and(|given| given.der() != chain.der()) {
         let given = certificate.display();
         let path = path.display();
-        report.warn(format_args!(
+        context.warn(format_args!(
             "{given} contains a different certificate: remove {path} to use it"
         ));
     }
     if let Some(key) = key.filter(|key| key.exists()) {
         let key = key.display();
-        report.warn(format_args!("destroy {key} and its copies when nothing else needs them"));
+        context.warn(format_args!("destroy {key} and its copies when nothing else needs them"));
     }
     Ok(())
 }
@@ -119,10 +119,10 @@ fn ensure_interim(
     proxy_account: &Account,
     CertificateFiles { certificate, key, hosts, copy, .. }: &CertificateFiles<'_>,
     advice: &str,
-    report: &Report,
+    context: &Context,
 ) -> Result<(), CliError> {
     if files::exists(copy) {
-        report.kept(copy.display());
+        context.kept(copy.display());
         return Ok(());
     }
     let pem = import(cluster, hosts, certificate, *key, advice)?.chain_pem();
@@ -131,7 +131,7 @@ fn ensure_interim(
         files::create_parent(copy)?;
         file::write(copy, pem.as_bytes(), files::PUBLIC, false)
     })?;
-    report.created(copy.display());
+    context.created(copy.display());
     Ok(())
 }
 
@@ -144,7 +144,7 @@ fn warn_if_key_may_have_a_copy(cluster: &Cluster<'_>, path: &Path) -> Result<(),
     let selector = KeySelector::SpkiSha256(SpkiSha256(sha256(&public.spki())));
     let key = cluster.as_proxy(|session| find(session, selector))?;
     if let Some(Err(failure)) = key.as_ref().map(cert::require_never_exported) {
-        cluster.report.warn(format_args!("{}: {failure}", path.display()));
+        cluster.context.warn(format_args!("{}: {failure}", path.display()));
     }
     Ok(())
 }
@@ -156,9 +156,9 @@ fn issue(
     ca: &PasswordUser<'_>,
     password: Secret,
 ) -> Result<String, CliError> {
-    let report = cluster.report;
+    let context = cluster.context;
     let site_key = cluster.as_proxy(|session| {
-        let key = ensure_key(session, &site_name(&answers.hosts), Attributes::TLS_SERVER, report)?;
+        let key = ensure_key(session, &site_name(&answers.hosts), Attributes::TLS_SERVER, context)?;
         // Anybody who had the proxy's login could have put a key under this label.
         cert::require_never_exported(key.info())?;
         Ok(key.subject())
@@ -166,17 +166,17 @@ fn issue(
     let names = ServerNames::new(answers.hosts.iter().cloned().map(AlternativeName::Dns));
     let profile = ServerProfile::new(names.map_err(hsm_certs::Error::from)?, valid_for(SITE_DAYS)?);
     cluster.as_password_user(ca, password, |session| {
-        let key = ensure_key(session, CA_KEY, Attributes::SIGN, report)?;
+        let key = ensure_key(session, CA_KEY, Attributes::SIGN, context)?;
         let path = Path::new(CA_FILE);
-        files::ensure(path, files::PUBLIC, report, || Ok(create_ca(&key)?.pem()))?;
-        report.warn(format_args!("clients need {CA_FILE} to trust the site"));
+        files::ensure(path, files::PUBLIC, context, || Ok(create_ca(&key)?.pem()))?;
+        context.warn(format_args!("clients need {CA_FILE} to trust the site"));
         let issuer = cert::read(files::trusted(path, Kind::File)?, |pem| Issuer::new(pem, &key))?;
         if let Some(warning) = cert::guard_own_key(session, issuer.certificate()) {
-            report.warn(format_args!("{warning}"));
+            context.warn(format_args!("{warning}"));
         }
         let issued = issuer.issue(&site_key, &profile)?;
         if let Some(warning) = cert::Registry::new(issuer.certificate())?.record(session, &issued) {
-            report.warn(format_args!("{warning}"));
+            context.warn(format_args!("{warning}"));
         }
         Ok(issued.chain_pem())
     })
@@ -197,13 +197,13 @@ pub(super) fn ensure_key<'a>(
     session: &'a Session,
     name: &str,
     usage: Attributes,
-    report: &Report,
+    context: &Context,
 ) -> Result<RemoteKey<'a>, CliError> {
-    match ensure_key_of(hsm_certs::DEFAULT_KEY_ALGORITHM, session, name, usage, report) {
+    match ensure_key_of(hsm_certs::DEFAULT_KEY_ALGORITHM, session, name, usage, context) {
         Err(CliError::Engine(refusal)) if hsm_certs::is_key_type_refused(&refusal) => {
             let algorithm = hsm_certs::FALLBACK_KEY_ALGORITHM;
-            let key = ensure_key_of(algorithm, session, name, usage, report)?;
-            report.warn(format_args!(
+            let key = ensure_key_of(algorithm, session, name, usage, context)?;
+            context.warn(format_args!(
                 "key {} is P-256, which is no longer recommended, because P-384 failed: {refusal}",
                 key.info().label
             ));
@@ -219,18 +219,18 @@ pub(super) fn ensure_key_of<'a>(
     session: &'a Session,
     name: &str,
     usage: Attributes,
-    report: &Report,
+    context: &Context,
 ) -> Result<RemoteKey<'a>, CliError> {
     let label = label(name);
     if find(session, KeySelector::Label(label.clone()))?.is_some() {
-        report.kept(format_args!("key {label}"));
+        context.kept(format_args!("key {label}"));
     } else {
         let outcome = session.borrow_mut().call(&GenerateKey {
             idempotency_key: idempotency_key()?,
             algorithm,
             template: KeyTemplate::new(label.clone(), usage),
         });
-        report.record_creation(RefusalCode::AlreadyExists, outcome, format!("key {label}"))?;
+        context.record_creation(RefusalCode::AlreadyExists, outcome, format!("key {label}"))?;
     }
     Ok(RemoteKey::load(session, KeySelector::Label(label))?)
 }
@@ -249,7 +249,7 @@ fn import(
     if let Some(existing) =
         cluster.as_proxy(|session| find(session, KeySelector::SpkiSha256(hash)))?
     {
-        cluster.report.kept(format_args!("key {}", existing.label));
+        cluster.context.kept(format_args!("key {}", existing.label));
         return Ok(chain);
     }
     let Some(key) = key else {
@@ -274,7 +274,7 @@ fn import(
         outcome => outcome,
     };
     let what = format!("key {label}, from {}", key.display());
-    cluster.report.record_creation(RefusalCode::AlreadyExists, outcome, what)?;
+    cluster.context.record_creation(RefusalCode::AlreadyExists, outcome, what)?;
     Ok(chain)
 }
 

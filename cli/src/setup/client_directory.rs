@@ -9,10 +9,10 @@ use keycore_wire::ClientName;
 
 use super::anchor::Anchor;
 use super::certificate::read_chain;
+use super::context::Context;
 use super::engines::Settings;
 use super::files;
 use super::program::{self, RETRY_ADVICE, command, run};
-use super::report::Report;
 use super::service::ENGINE_CONFIGURATION;
 use super::trust::{Kind, Owners};
 use crate::error::CliError;
@@ -39,12 +39,12 @@ pub(super) fn admitted(
         })?;
         match read_chain(&path) {
             Ok(certificate) if anchor.has_revoked(&certificate)? => {
-                anchor.report.note(format_args!("{name} was removed, and stays out"));
+                anchor.context.note(format_args!("{name} was removed, and stays out"));
             }
             Ok(certificate) => admitted.push((name, certificate)),
             // The engines have not admitted it either.
             Err(error @ CliError::Content { .. }) => {
-                anchor.report.warn(format_args!("{name} is not admitted: {error}"));
+                anchor.context.warn(format_args!("{name} is not admitted: {error}"));
             }
             Err(error) => return Err(error),
         }
@@ -65,9 +65,9 @@ pub(super) fn remove(
     directory: &Path,
     name: &DnsName,
     settings: &Settings,
-    report: &Report,
+    context: &Context,
 ) -> Result<Output, CliError> {
-    let remaining = rename_files(directory, name, report)?;
+    let remaining = rename_files(directory, name, context)?;
     let not_yet = |reason: String, advice: &str| {
         let problem = format!("{name} is NOT locked out yet: {reason}");
         CliError::setup(CliError::TEMPORARY, problem, advice)
@@ -84,7 +84,7 @@ pub(super) fn remove(
     if settings.has_cluster_table() {
         text += ". Run this command on each of the cluster's other machines too";
     }
-    Ok(report.finish_with(text, None).with("proxies", remaining.into()))
+    Ok(context.finish_with(text, None).with("proxies", remaining.into()))
 }
 
 /// Like [`remove`], while the engines can't say whether they use the directory.
@@ -92,10 +92,10 @@ pub(super) fn remove_offline(
     directory: &Path,
     name: &DnsName,
     cause: &CliError,
-    report: &Report,
+    context: &Context,
 ) -> Result<Output, CliError> {
     // The store may admit a machine that has no file.
-    let state = match rename_files(directory, name, report) {
+    let state = match rename_files(directory, name, context) {
         Ok(_) => "its file is renamed".to_owned(),
         Err(error) => format!("in {}: {error}", directory.display()),
     };
@@ -111,7 +111,7 @@ pub(super) fn remove_offline(
 fn rename_files(
     directory: &Path,
     name: &DnsName,
-    report: &Report,
+    context: &Context,
 ) -> Result<Vec<String>, CliError> {
     Owners::operators().check(directory, Kind::Directory)?;
     let [file, removed] = [ADMITTED, REMOVED].map(|it| directory.join(format!("{name}.{it}")));
@@ -131,7 +131,7 @@ fn rename_files(
             && copy.der() == own.der()
         {
             files::rename(&other, &other.with_extension(REMOVED))?;
-            report.warn(format_args!("{} had the same certificate", other.display()));
+            context.warn(format_args!("{} had the same certificate", other.display()));
         } else {
             remaining.push(other.file_stem().unwrap_or_default().to_string_lossy().into_owned());
         }

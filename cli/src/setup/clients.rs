@@ -17,6 +17,7 @@ use super::anchor::{self, Anchor};
 use super::answers::is_wildcard;
 use super::certificate::{read_chain, sha256};
 use super::cluster::{Cluster, Location};
+use super::context::Context;
 use super::engines::{self, Settings};
 use super::join_file::JoinFile;
 use super::key_answers::{KeyAnswers, SAVED_KEY_ANSWERS};
@@ -62,17 +63,17 @@ impl<'a> Clients<'a> {
         let user = proxy::configured_user()?;
         for (name, certificate) in client_directory::admitted(directory, self.anchor)? {
             match self.admit(&name, &certificate, &user, &list) {
-                Ok(()) => self.anchor.report.created(format_args!("record of web machine {name}")),
+                Ok(()) => self.anchor.context.created(format_args!("record of web machine {name}")),
                 // The engines have compared certificates, so a copy under another name was unused.
                 Err(error) if error.is_refusal(RefusalCode::AlreadyExists) => {
-                    self.anchor.report.warn(format_args!("{name} is not imported: {error}"));
+                    self.anchor.context.warn(format_args!("{name} is not imported: {error}"));
                 }
                 Err(error) => return Err(error),
             }
         }
         // Last, so that no admitted machine is refused meanwhile.
         self.anchor.as_user(|engine| engine.call(&RequireAdmission))?;
-        self.anchor.report.created(format_args!(
+        self.anchor.context.created(format_args!(
             "the store's list of web machines, which replaces {}",
             directory.display()
         ));
@@ -81,7 +82,7 @@ impl<'a> Clients<'a> {
 
     /// Admits a machine, and writes its join file to `out`.
     pub(super) fn add(&self, name: &DnsName, out: &Path) -> Result<Output, CliError> {
-        let report = self.anchor.report;
+        let context = self.anchor.context;
         let list = self.ensure_recorded()?;
         self.anchor.check_is_trusted()?;
         let user = proxy_user(&list)?;
@@ -93,7 +94,7 @@ impl<'a> Clients<'a> {
         // The file comes first, so that an interruption leaves no admitted machine without one.
         let certificate = if !is_printed && files::exists(out) {
             let certificate = self.read_own_file(out, &client, is_taken, &list)?;
-            report.kept(out.display());
+            context.kept(out.display());
             certificate
         } else if is_taken {
             return Err(CliError::setup(
@@ -111,14 +112,14 @@ impl<'a> Clients<'a> {
                 file::write(stdout, file.to_text().as_bytes(), files::PRIVATE, false)?;
             } else {
                 let out = std::path::absolute(out).map_err(files::unwritable(out))?;
-                files::ensure(&out, files::PRIVATE, report, || Ok(file.to_text()))?;
+                files::ensure(&out, files::PRIVATE, context, || Ok(file.to_text()))?;
             }
             file.certificate
         };
         self.admit(&client, &certificate, &user, &list)
             .map_err(|error| not_changed(&format!("{name} is NOT admitted yet"), &error))?;
         for machine in self.lagging()? {
-            report.warn(format_args!("{name} is admitted later by {machine}"));
+            context.warn(format_args!("{name} is admitted later by {machine}"));
         }
         if is_printed {
             return Ok(Output::empty().note(format!(
@@ -177,7 +178,7 @@ impl<'a> Clients<'a> {
     /// Warns of each key machine that may still admit web machines that are not on the list.
     pub(super) fn warn_of_unconfirmed(&self) -> Result<(), CliError> {
         for machine in self.lagging()? {
-            self.anchor.report.warn(format_args!("a removed web machine may still use {machine}"));
+            self.anchor.context.warn(format_args!("a removed web machine may still use {machine}"));
         }
         Ok(())
     }
@@ -195,12 +196,12 @@ impl<'a> Clients<'a> {
     /// Returns the result of a command, with the list of admitted machines.
     pub(super) fn finish(&self, text: &str) -> Result<Output, CliError> {
         let list = self.list()?;
-        let output = self.anchor.report.finish_with(format!("{text}\n{}", summary(&list)), None);
+        let output = self.anchor.context.finish_with(format!("{text}\n{}", summary(&list)), None);
         Ok(output.with("proxies", admitted_names(&list).into()))
     }
 
     pub(super) fn list(&self) -> Result<ClientPage, CliError> {
-        list(&mut connect_unsealed(self.anchor.sockets, self.anchor.timeout)?)
+        list(&mut connect_unsealed(self.anchor.sockets, self.anchor.context.timeout)?)
     }
 
     fn admit(
@@ -265,23 +266,22 @@ impl<'a> Clients<'a> {
 
     /// Waits for the last change, and returns the engines or machines that have not applied it.
     fn lagging(&self) -> Result<Vec<String>, CliError> {
-        self.anchor.as_user(|engine| wait::lagging(engine, self.anchor.timeout))
+        self.anchor.as_user(|engine| wait::lagging(engine, self.anchor.context.timeout))
     }
 
     /// Deletes the keys of session tickets, and has the other web machines fetch new ones.
     fn replace_ticket_keys(&self, removed: &RemoveClient) -> Result<(), CliError> {
-        let Anchor { sockets, timeout, report, .. } = *self.anchor;
+        let Anchor { sockets, context, .. } = *self.anchor;
         let cluster = Cluster {
             location: Location::Local { sockets, proxy_account: None },
-            timeout,
             proxy_user: &proxy_user(&self.list()?)?,
             link: None,
-            report,
+            context,
         };
         let mut tickets = TicketKeys::default();
         cluster.as_proxy(|session| Ok(tickets.delete_all(&mut session.borrow_mut())?))?;
         for (key, reason) in &tickets.remaining {
-            report.warn(format_args!(
+            context.warn(format_args!(
                 "the proxies don't use the ticket key {}, which can't be deleted: {}",
                 key.label,
                 printable(reason)
@@ -289,7 +289,7 @@ impl<'a> Clients<'a> {
         }
         // The repetition ends the proxies' sessions, and they then drop their copies.
         self.anchor.as_user(|engine| engine.call(removed))?;
-        report.created("new keys for session tickets");
+        context.created("new keys for session tickets");
         Ok(())
     }
 }
@@ -307,8 +307,8 @@ pub(super) fn list(client: &mut Client) -> Result<ClientPage, CliError> {
 }
 
 /// Returns whether the running engines obey the store's list, whatever `allow-clients` says.
-pub(super) fn are_recorded(settings: &Settings, timeout: Duration) -> Result<bool, CliError> {
-    let mut client = connect_unsealed(settings.sockets(), timeout)?;
+pub(super) fn are_recorded(settings: &Settings, context: &Context) -> Result<bool, CliError> {
+    let mut client = connect_unsealed(settings.sockets(), context.timeout)?;
     Ok(client.call(&ListClients { after: None })?.enforced_by.is_some())
 }
 

@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::path::Path;
-use std::time::Duration;
 
 use keycore_client::blocking::Client;
 use keycore_client::{Error, Identity};
@@ -14,9 +13,9 @@ use keycore_wire::{
 
 use super::anchor::Anchor;
 use super::answers::{Answers, CA_USER, DEFAULT_ADMIN, Source};
+use super::context::Context;
 use super::join::Remote;
 use super::link::Link;
-use super::report::Report;
 use super::trust::Kind;
 use super::{engines, files, web_server};
 use crate::account::Account;
@@ -43,11 +42,10 @@ pub(super) enum Location<'a> {
 /// The running engines.
 pub(super) struct Cluster<'a> {
     pub(super) location: Location<'a>,
-    pub(super) timeout: Duration,
     pub(super) proxy_user: &'a UserName,
     /// The link of the device that gets the proxy's new keys.
     pub(super) link: Option<&'a Link>,
-    pub(super) report: &'a Report,
+    pub(super) context: &'a Context,
 }
 
 impl Cluster<'_> {
@@ -65,7 +63,7 @@ impl Cluster<'_> {
         let password = if self.connect()?.hello().state != ClusterState::Active {
             self.activate(&admin)?
         } else if self.proxy_sees_users(&crypto_users)? && self.proxy_uses_device()? {
-            self.report.kept("the cluster's users");
+            self.context.kept("the cluster's users");
             return Ok(None);
         } else {
             admin.password()?
@@ -77,7 +75,7 @@ impl Cluster<'_> {
             let Some(ca) = ca.filter(|ca| users.iter().all(|user| user.name != ca.name)) else {
                 return Ok(None);
             };
-            let password = ca.new_password(self.report)?;
+            let password = ca.new_password(self.context)?;
             self.create(session, &ca.name, Some(password.duplicate()), None)?;
             Ok(Some(password))
         })
@@ -98,7 +96,7 @@ impl Cluster<'_> {
         }
         if let Some(file) = ca.file.filter(|it| it.exists() && !files::is_inherited_descriptor(it))
         {
-            self.report.warn(format_args!(
+            self.context.warn(format_args!(
                 "delete {} after setup: with it, an intruder here could issue certificates",
                 file.display()
             ));
@@ -132,7 +130,7 @@ impl Cluster<'_> {
                     return Err(refused(problem, format!("run {change} or --none")));
                 }
                 Some(_) if *other == Anchor::user() => {}
-                Some(uid) => self.report.warn(format_args!(
+                Some(uid) => self.context.warn(format_args!(
                     "uid {uid} logs in as {other} without a password; if that is another program \
                      here: {change}"
                 )),
@@ -144,7 +142,7 @@ impl Cluster<'_> {
             refused(problem, "correct `user` in [hsm] of the proxy's configuration".to_owned())
         })?;
         if user.peer_uid.map_or(user.password, |saved| saved == uid) {
-            self.report.kept(format_args!("login of {name}"));
+            self.context.kept(format_args!("login of {name}"));
             return Ok(());
         }
         let admins = users.iter().filter(|user| user.role == Role::Admin).map(|user| &user.name);
@@ -176,7 +174,7 @@ impl Cluster<'_> {
             );
             CliError::setup(error.exit_code(), problem, advice)
         })?;
-        self.report.created(format_args!("login of {name} by uid {uid}"));
+        self.context.created(format_args!("login of {name} by uid {uid}"));
         Ok(())
     }
 
@@ -235,19 +233,21 @@ impl Cluster<'_> {
 
     pub(super) fn connect(&self) -> Result<Client, CliError> {
         match self.location {
-            Location::Local { sockets, .. } => engines::connect(sockets, self.timeout),
-            Location::Remote(remote) => Ok(Client::connect(&remote.endpoints, self.timeout)?),
+            Location::Local { sockets, .. } => engines::connect(sockets, self.context.timeout),
+            Location::Remote(remote) => {
+                Ok(Client::connect(&remote.endpoints, self.context.timeout)?)
+            }
         }
     }
 
     /// Creates the first admin, and returns its password.
     pub(super) fn activate(&self, admin: &PasswordUser<'_>) -> Result<Secret, CliError> {
-        let password = admin.new_password(self.report)?;
+        let password = admin.new_password(self.context)?;
         let request = ActivateCluster { admin: admin.name.clone(), password: password.duplicate() };
         let outcome = self.connect()?.call(&request);
         let what = format!("user {} (role: admin)", admin.name);
-        self.report.record_creation(RefusalCode::WrongClusterState, outcome, what)?;
-        self.report.note(format_args!(
+        self.context.record_creation(RefusalCode::WrongClusterState, outcome, what)?;
+        self.context.note(format_args!(
             "if you forget this password, set a new one with the unseal secret: hsm-engine \
              reset-admin {}",
             admin.name
@@ -280,14 +280,14 @@ impl Cluster<'_> {
         let request =
             BindDevice { user, device: Some(name.clone()), usages: Attributes::TLS_BOUND };
         admin.borrow_mut().call(&request)?;
-        self.report.created(format_args!("binding of {} to device {name}", self.proxy_user));
+        self.context.created(format_args!("binding of {} to device {name}", self.proxy_user));
         Ok(())
     }
 
     /// Waits until the engines can use the device, if there is one.
     pub(super) fn await_device(&self) -> Result<(), CliError> {
         let Some(link) = self.link else { return Ok(()) };
-        let device = link.service().wait_until(self.timeout, || {
+        let device = link.service().wait_until(self.context.timeout, || {
             let list = self.connect().and_then(|mut engine| Ok(engine.call(&ListDevices)?));
             let devices = list.map_err(|error| error.to_string())?.devices;
             let device = devices.into_iter().find(|device| device.name == link.name);
@@ -295,7 +295,7 @@ impl Cluster<'_> {
             device.problem.clone().map_or(Ok(device), |problem| Err(printable(&problem)))
         })?;
         if device.is_machine_bound {
-            self.report.warn(format_args!(
+            self.context.warn(format_args!(
                 "keys in device {} are lost with this machine, and no backup contains them",
                 link.name
             ));
@@ -315,7 +315,7 @@ impl Cluster<'_> {
             None if answers.web_server.is_some() => {
                 let file = Some(Path::new(web_server::PASSWORD_FILE));
                 let user = PasswordUser { name: name.clone(), file, setting: "web-server" };
-                self.create(admin, name, Some(user.new_password(self.report)?), Some(uid))
+                self.create(admin, name, Some(user.new_password(self.context)?), Some(uid))
             }
             None => self.create(admin, name, None, Some(uid)),
             Some(user) if user.peer_uid == Some(uid) => Ok(()),
@@ -343,7 +343,7 @@ impl Cluster<'_> {
             password,
             peer_uid,
         });
-        self.report.record_creation(
+        self.context.record_creation(
             RefusalCode::AlreadyExists,
             outcome,
             format!("user {name} (role: crypto-user)"),
@@ -389,9 +389,9 @@ impl<'a> PasswordUser<'a> {
 
     /// Returns a new password. A generated one is saved before it is used, so that it can't be
     /// lost.
-    pub(super) fn new_password(&self, report: &Report) -> Result<Secret, CliError> {
+    pub(super) fn new_password(&self, context: &Context) -> Result<Secret, CliError> {
         if let Some(path) = self.file {
-            files::ensure(path, files::PRIVATE, report, files::random_secret)?;
+            files::ensure(path, files::PRIVATE, context, files::random_secret)?;
         }
         let read = NewPassword::from_file_or_prompt(self.trusted_file()?).read(self.name.as_str());
         read.map_err(|failure| self.with_advice(failure))

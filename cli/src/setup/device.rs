@@ -9,10 +9,10 @@ use serde::Deserialize;
 use toml::{Table, Value};
 use zeroize::Zeroizing;
 
+use super::context::Context;
 use super::files;
 use super::link::{CONFIGURATION_DIRECTORY, Link, STATE_DIRECTORY, messages};
 use super::program::{output_with_input, run};
-use super::report::Report;
 use super::trust::{Kind, Owners};
 use crate::error::CliError;
 use crate::{file, password};
@@ -101,32 +101,32 @@ impl NewDevice {
         &self,
         link: &Link,
         sockets: Option<&Path>,
-        report: &Report,
+        context: &Context,
     ) -> Result<Option<f64>, CliError> {
         let path = link.configuration();
         let text = self.configuration(link, sockets);
         if files::exists(&path) {
             self.compare(&path)?;
-            report.kept(path.display());
+            context.kept(path.display());
             return Ok(None);
         }
         if self.kind == DeviceKind::Tpm {
             check_tpm_is_unused(Path::new(CONFIGURATION_DIRECTORY))?;
         }
         if self.kind == DeviceKind::Tpm && !self.environment.contains_key(TCTI_VARIABLE) {
-            grant_tpm_access(link, report)?;
+            grant_tpm_access(link, context)?;
         }
-        self.ensure_secrets(link, report)?;
+        self.ensure_secrets(link, context)?;
         let draft = link.file("toml.new");
         Owners::operators().check(&draft, Kind::File)?;
         files::create_parent(&draft)?;
         file::write(&draft, text.as_bytes(), files::PUBLIC, true)?;
-        let rate = self.test(link, &draft, report).inspect_err(|_| {
+        let rate = self.test(link, &draft, context).inspect_err(|_| {
             // A leftover draft is harmless, because the next run replaces it.
             let _ = std::fs::remove_file(&draft);
         })?;
         files::rename(&draft, &path)?;
-        report.created(path.display());
+        context.created(path.display());
         Ok(rate)
     }
 
@@ -151,12 +151,12 @@ impl NewDevice {
     ///
     /// A stored PIN is never replaced. Otherwise a script that repeats this command would present
     /// a wrong PIN each time, until the device locks.
-    fn ensure_secrets(&self, link: &Link, report: &Report) -> Result<(), CliError> {
+    fn ensure_secrets(&self, link: &Link, context: &Context) -> Result<(), CliError> {
         let read =
             |path: &Path| file::read_secret(files::trusted(path, Kind::Secret)?, MAX_SECRET_LEN);
         let store = |extension, content: &dyn Fn() -> Result<Zeroizing<Vec<u8>>, CliError>| {
             let path = link.file(extension);
-            files::ensure_owned_by(link.account.owners(), &path, files::PRIVATE, report, content)?;
+            files::ensure_owned_by(link.account.owners(), &path, files::PRIVATE, context, content)?;
             link.account.chown_from_root(&path, Kind::Secret)
         };
         if self.kind == DeviceKind::AwsKms {
@@ -204,7 +204,7 @@ impl NewDevice {
     }
 
     /// Creates the TPM's token, and has the link sign with the configuration `draft`.
-    fn test(&self, link: &Link, draft: &Path, report: &Report) -> Result<Option<f64>, CliError> {
+    fn test(&self, link: &Link, draft: &Path, context: &Context) -> Result<Option<f64>, CliError> {
         let advice = self.advice(link);
         if self.kind == DeviceKind::Tpm {
             run(&mut link.command("init-token", draft), &advice)?;
@@ -222,7 +222,7 @@ impl NewDevice {
         }
         let rate = result.rate.filter(|rate| *rate > 0.0);
         if let Some(rate) = rate {
-            report.note(format_args!(
+            context.note(format_args!(
                 "device {} makes {rate:.0} signatures a second; each full handshake needs one",
                 link.name
             ));
@@ -335,7 +335,7 @@ fn check_tpm_is_unused(directory: &Path) -> Result<(), CliError> {
 }
 
 /// Adds the link's user to the group that may use the TPM, which is usually `tss`.
-fn grant_tpm_access(link: &Link, report: &Report) -> Result<(), CliError> {
+fn grant_tpm_access(link: &Link, context: &Context) -> Result<(), CliError> {
     let metadata = std::fs::metadata(TPM_DEVICE).map_err(|error| {
         CliError::setup(
             CliError::READ,
@@ -351,7 +351,7 @@ fn grant_tpm_access(link: &Link, report: &Report) -> Result<(), CliError> {
              tpm2-tss)",
         ));
     }
-    link.account.join_group(metadata.gid(), report)
+    link.account.join_group(metadata.gid(), context)
 }
 
 #[cfg(test)]

@@ -6,11 +6,11 @@ use clap::Args;
 use keycore_wire::{ClusterInfo, DeviceName, UnsealMethod};
 use serde_json::{Value, json};
 
+use super::context::Context;
 use super::device::{NewDevice, Variable};
 use super::engines::Settings;
 use super::link::{Link, messages};
 use super::program::output_with_input;
-use super::report::Report;
 use super::{begin, require_root};
 use crate::account::Account;
 use crate::cluster::read_shares;
@@ -41,12 +41,12 @@ impl AddDevice {
         let device = NewDevice::new(&self.uri, &self.env, self.pin_file.as_deref())?;
         let _lock = begin("hsm device add")?;
         Link::find_program()?;
-        let report = Report::default();
+        let context = &Context::new(connection.timeout());
         let engines = Settings::read()?;
-        let engine_account = Account::ensure("hsm-engine", None, &report)?;
-        let link = Link::prepare(self.name.clone(), &engine_account, &report)?;
-        let rate = device.ensure(&link, engines.socket_dir.as_deref(), &report)?;
-        link.ensure_running(connection.timeout(), &report)?;
+        let engine_account = Account::ensure("hsm-engine", None, context)?;
+        let link = Link::prepare(self.name.clone(), &engine_account, context)?;
+        let rate = device.ensure(&link, engines.socket_dir.as_deref(), context)?;
+        link.ensure_running(context)?;
 
         let name = &self.name;
         let table = (!engines.has_device(name)).then(|| link.engine_table());

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use super::context::Context;
 use super::program::has_systemd;
-use super::report::Report;
 use super::service::{Service, with_program};
 use super::{files, units};
 use crate::error::CliError;
@@ -12,19 +12,19 @@ const SETTINGS: &str = "/etc/hsm-acme-dns.env";
 const SOCKET: &str = "hsm-acme-dns.socket";
 
 /// Installs the units as the packages do, and starts the socket if the helper has settings.
-pub(super) fn ensure(proxy: &Service<'_>, report: &Report) -> Result<(), CliError> {
+pub(super) fn ensure(proxy: &Service<'_>, context: &Context) -> Result<(), CliError> {
     if !has_systemd() {
         return Ok(());
     }
     let service = include_str!("../../../docs/systemd/hsm-acme-dns@.service");
     let service = with_program(service, proxy.account.name, &proxy.program);
-    units::install("hsm-acme-dns@.service", &service, report)?;
-    units::install(SOCKET, include_str!("../../../docs/systemd/hsm-acme-dns.socket"), report)?;
+    units::install("hsm-acme-dns@.service", &service, context)?;
+    units::install(SOCKET, include_str!("../../../docs/systemd/hsm-acme-dns.socket"), context)?;
     // The sites have to start even if the helper can't.
     if files::exists(Path::new(SETTINGS))
-        && let Err(error) = units::enable_now(SOCKET, report)
+        && let Err(error) = units::enable_now(SOCKET, context)
     {
-        report.warn(format_args!("DNS challenges will fail: {error}"));
+        context.warn(format_args!("DNS challenges will fail: {error}"));
     }
     Ok(())
 }

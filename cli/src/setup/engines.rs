@@ -12,10 +12,10 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use super::backups::BackupRecipient;
+use super::context::Context;
 use super::key_answers::SAVED_KEY_ANSWERS;
 use super::link::{self, Link};
 use super::program::{RETRY_ADVICE, command, has_credentials, has_systemd, query, run};
-use super::report::Report;
 use super::service::{ENGINE_CONFIGURATION, Service};
 use super::trust::Kind;
 use super::unseal::{self, AutoUnseal};
@@ -63,25 +63,23 @@ pub(super) struct Engines {
 pub(super) fn ensure(
     service: &Service<'_>,
     requirements: &Requirements<'_>,
-    timeout: Duration,
-    report: &Report,
+    context: &Context,
 ) -> Result<PathBuf, CliError> {
-    let Engines { mut client, sockets, settings, links } =
-        start(service, requirements, timeout, report)?;
+    let Engines { mut client, sockets, settings, links } = start(service, requirements, context)?;
     if settings.has_device_unseal() && settings.cluster.is_none() && !links.is_empty() {
         if client.hello().state == ClusterState::Uninitialized {
             let link = requirements.link.unwrap_or(&links[0]);
-            unseal::initialize(link, requirements.recovery_dir, report, |method| {
+            unseal::initialize(link, requirements.recovery_dir, context, |method| {
                 let created = client.call(&InitializeBy { method })?;
-                report.created("the cluster key");
+                context.created("the cluster key");
                 Ok(created)
             })?;
         } else {
-            report.kept("the cluster key");
+            context.kept("the cluster key");
         }
-        unseal::await_unsealed(&links, &sockets, timeout)?;
+        unseal::await_unsealed(&links, &sockets, context)?;
     } else {
-        settings.ensure_cluster_key(&mut client, report)?;
+        settings.ensure_cluster_key(&mut client, context)?;
     }
     Ok(sockets)
 }
@@ -90,16 +88,15 @@ pub(super) fn ensure(
 pub(super) fn start(
     service: &Service<'_>,
     requirements: &Requirements<'_>,
-    timeout: Duration,
-    report: &Report,
+    context: &Context,
 ) -> Result<Engines, CliError> {
     let path = &service.configuration;
-    files::ensure(path, files::PUBLIC, report, || {
+    files::ensure(path, files::PUBLIC, context, || {
         let mut backups = String::new();
         if let Some(recipient) = requirements.backup_recipient {
             let directory = Path::new(STATE_DIRECTORY).join("backups");
             backups = recipient.lines(&directory);
-            report.warn(format_args!(
+            context.warn(format_args!(
                 "copy {} to another machine regularly. The first daily backup may be older than \
                  the sites' keys, so create one after setup: see docs/backup.md",
                 directory.display()
@@ -113,7 +110,7 @@ pub(super) fn start(
         || settings.allow_clients.is_some()
         || files::exists(SAVED_KEY_ANSWERS.as_ref())
     {
-        network::prepare(&settings, report)?;
+        network::prepare(&settings, context)?;
     }
     let missing = [
         ("Insert above the first [table]", settings.missing_lines(requirements)),
@@ -130,7 +127,7 @@ pub(super) fn start(
     let sockets = settings.sockets().to_owned();
     let state = settings.state_directory();
     if !settings.audit_retention.contains_key("mib") {
-        report.warn(format_args!(
+        context.warn(format_args!(
             "the audit log has no size limit, and signing stops when the disk is full: add mib = \
              {} to [audit-retention] in {}",
             audit_limit(audit_space(state), settings.replicas()),
@@ -138,7 +135,7 @@ pub(super) fn start(
         ));
     }
     if settings.backup.directory.is_none() || settings.backup.every == "never" {
-        report.warn(format_args!(
+        context.warn(format_args!(
             "no backup is scheduled, so a lost disk loses every key: set [backup] in {}, as in \
              docs/backup.md",
             path.display()
@@ -148,12 +145,12 @@ pub(super) fn start(
     let owners = service.account.owners();
     let has_sockets = owners.check(&sockets, Kind::Directory)?.is_some();
     owners.check(state, Kind::Directory)?;
-    let is_running = has_sockets && connect(&sockets, timeout).is_ok();
+    let is_running = has_sockets && connect(&sockets, context.timeout).is_ok();
     if !is_running {
         if requirements.unseal == Some(AutoUnseal::Tpm) {
-            unseal::ensure_tpm_credential(requirements.recovery_dir, report)?;
+            unseal::ensure_tpm_credential(requirements.recovery_dir, context)?;
         }
-        settings.ensure_secret(state, service.account, report)?;
+        settings.ensure_secret(state, service.account, context)?;
         service.account.ensure_directory(state, 0o700)?;
         service.account.ensure_directory(&sockets, 0o750)?;
         let mut check = command(&service.program);
@@ -162,11 +159,15 @@ pub(super) fn start(
     // Every step uses the first replica that responds, so that it sees the previous step's changes.
     // After a start, wait for replica 0 so that this choice does not change halfway.
     let first = [Endpoint::Unix(sockets.join("engine-0.sock"))];
-    let client = service.ensure(is_running, timeout, report, || {
-        if is_running { connect(&sockets, timeout) } else { Ok(Client::connect(&first, timeout)?) }
+    let client = service.ensure(is_running, context, || {
+        if is_running {
+            connect(&sockets, context.timeout)
+        } else {
+            Ok(Client::connect(&first, context.timeout)?)
+        }
     })?;
     let links = settings.local_devices().map(Link::open).collect::<Result<Vec<_>, _>>()?;
-    links.iter().try_for_each(|link| link.ensure_running(timeout, report))?;
+    links.iter().try_for_each(|link| link.ensure_running(context))?;
     Ok(Engines { client, sockets, settings, links })
 }
 
@@ -336,7 +337,7 @@ impl Settings {
     }
 
     /// Creates the directory for backups on a restored machine, and warns if that fails.
-    pub(super) fn prepare_backups(&self, engine: &Account, report: &Report) {
+    pub(super) fn prepare_backups(&self, engine: &Account, context: &Context) {
         let Some(directory) = &self.backup.directory else { return };
         if directory.starts_with(self.state_directory()) || files::exists(directory) {
             return;
@@ -345,10 +346,10 @@ impl Settings {
         let unit =
             if has_systemd() { ", and that the unit has ReadWritePaths= for it" } else { "" };
         match engine.ensure_directory(directory, 0o700) {
-            Ok(()) => report.warn(format_args!(
+            Ok(()) => context.warn(format_args!(
                 "created {path} for backups: check that no volume has to be mounted there{unit}"
             )),
-            Err(error) => report.warn(format_args!("backups will fail: {error}")),
+            Err(error) => context.warn(format_args!("backups will fail: {error}")),
         }
     }
 
@@ -425,17 +426,17 @@ impl Settings {
         &self,
         state: &Path,
         owner: &Account,
-        report: &Report,
+        context: &Context,
     ) -> Result<(), CliError> {
         if self.starts_sealed() {
             return Ok(());
         }
         let Some(path) = self.secret_file() else {
-            report.kept("the unseal secret that the unit hsm-engine.service names");
+            context.kept("the unseal secret that the unit hsm-engine.service names");
             return Ok(());
         };
         let is_new = !files::exists(path);
-        files::ensure_owned_by(owner.owners(), path, files::PRIVATE, report, || {
+        files::ensure_owned_by(owner.owners(), path, files::PRIVATE, context, || {
             if files::exists(&state.join("store.db")) {
                 return Err(CliError::setup(
                     CliError::READ,
@@ -448,13 +449,13 @@ impl Settings {
         })?;
         if is_new {
             let path = path.display();
-            report.warn(format_args!("copy {path} to a safe place: without it every key is lost"));
+            context.warn(format_args!("copy {path} to a safe place: without it every key is lost"));
         }
         // Without `unseal-file`, systemd reads the file as root.
         if self.unseal_file.is_some() { owner.chown_from_root(path, Kind::Secret) } else { Ok(()) }
     }
 
-    fn ensure_cluster_key(&self, engine: &mut Client, report: &Report) -> Result<(), CliError> {
+    fn ensure_cluster_key(&self, engine: &mut Client, context: &Context) -> Result<(), CliError> {
         let manual_step = |problem: &str, step: &str| {
             Err(CliError::setup(
                 CliError::REFUSED,
@@ -474,10 +475,10 @@ impl Settings {
             ),
             ClusterState::Uninitialized => {
                 let outcome = engine.call(&InitializeCluster);
-                report.record_creation(RefusalCode::WrongClusterState, outcome, "the cluster key")
+                context.record_creation(RefusalCode::WrongClusterState, outcome, "the cluster key")
             }
             ClusterState::Initialized | ClusterState::Active => {
-                report.kept("the cluster key");
+                context.kept("the cluster key");
                 Ok(())
             }
         }

@@ -9,7 +9,7 @@ use keycore_files::TomlError;
 use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
 
-use super::report::Report;
+use super::context::Context;
 use super::trust::{Kind, Owners};
 use crate::error::CliError;
 use crate::file;
@@ -24,10 +24,10 @@ const MAX_FILE_LEN: usize = 16 * 1024 * 1024;
 pub(super) fn ensure<T: AsRef<[u8]>>(
     path: &Path,
     mode: u32,
-    report: &Report,
+    context: &Context,
     content: impl FnOnce() -> Result<T, CliError>,
 ) -> Result<(), CliError> {
-    ensure_owned_by(Owners::operators(), path, mode, report, content)
+    ensure_owned_by(Owners::operators(), path, mode, context, content)
 }
 
 /// Like [`ensure`], for a file that may belong to one of `owners`.
@@ -35,7 +35,7 @@ pub(super) fn ensure_owned_by<T: AsRef<[u8]>>(
     owners: Owners,
     path: &Path,
     mode: u32,
-    report: &Report,
+    context: &Context,
     content: impl FnOnce() -> Result<T, CliError>,
 ) -> Result<(), CliError> {
     let kind = if mode == PRIVATE { Kind::Secret } else { Kind::File };
@@ -45,7 +45,7 @@ pub(super) fn ensure_owned_by<T: AsRef<[u8]>>(
         owners.check(path, kind)?;
     }
     if already_exists {
-        report.kept(path.display());
+        context.kept(path.display());
         return Ok(());
     }
     let content = content()?;
@@ -55,7 +55,7 @@ pub(super) fn ensure_owned_by<T: AsRef<[u8]>>(
     file::write(path, content.as_ref(), mode, false).map_err(CliError::without_force_hint)?;
     owners.check(path, kind)?;
     sync_parent(path)?;
-    report.created(path.display());
+    context.created(path.display());
     Ok(())
 }
 

@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Error, FailureKind, Identity, TlsFiles};
@@ -13,10 +12,10 @@ use serde::Deserialize;
 
 use super::anchor::TLS_NAME;
 use super::certificate::read_chain;
+use super::context::Context;
 use super::engines::Settings;
 use super::join_file::{JoinFile, damaged};
 use super::program::{command, has_systemd, query, run};
-use super::report::Report;
 use super::saved::Scratch;
 use super::service::{ENGINE_CONFIGURATION, PROXY_CONFIGURATION};
 use super::trust::{Kind, Owners};
@@ -56,8 +55,7 @@ impl Remote {
     pub(super) fn from_join_file(
         path: &Path,
         file: &JoinFile,
-        timeout: Duration,
-        report: &Report,
+        context: &Context,
     ) -> Result<Self, CliError> {
         let staging = Scratch::create(STAGING.into())?;
         for (name, content, _) in contents(file) {
@@ -70,17 +68,17 @@ impl Remote {
         };
         let engines = file.engines.clone();
         let password = file.password.as_ref().map(Secret::duplicate);
-        let remote = Self { engines, endpoints, user: file.user.clone(), password }
-            .prove(path, timeout, report)?;
+        let remote =
+            Self { engines, endpoints, user: file.user.clone(), password }.prove(path, context)?;
         let installed = Path::new(DIRECTORY).join(TRUST_ANCHOR);
         if files::exists(&installed) && read_chain(&installed)?.der() != file.trust_anchor.der() {
-            remote.check_may_change_anchor(timeout)?;
+            remote.check_may_change_anchor(context)?;
         }
         Ok(remote)
     }
 
     /// Like [`Self::from_join_file`], with the files that an earlier run has installed.
-    pub(super) fn from_installed(timeout: Duration, report: &Report) -> Result<Self, CliError> {
+    pub(super) fn from_installed(context: &Context) -> Result<Self, CliError> {
         let directory = Path::new(DIRECTORY);
         let Some(engines) = proxy::remote_engines()? else {
             let problem = "this machine has begun to join a key machine";
@@ -98,21 +96,17 @@ impl Remote {
                 .then(|| password::from_file(&password))
                 .transpose()?,
         };
-        remote.prove(PROXY_CONFIGURATION.as_ref(), timeout, report)
+        remote.prove(PROXY_CONFIGURATION.as_ref(), context)
     }
 
     /// Reports the installed certificate to the engines if this machine has several, so that they
     /// know when the previous trust anchor is unused.
-    pub(super) fn confirm_certificate(
-        &self,
-        timeout: Duration,
-        report: &Report,
-    ) -> Result<(), CliError> {
+    pub(super) fn confirm_certificate(&self, context: &Context) -> Result<(), CliError> {
         // The engines then have no record of this machine.
         if self.password.is_some() {
             return Ok(());
         }
-        let mut client = Client::connect(&self.endpoints, timeout)?;
+        let mut client = Client::connect(&self.endpoints, context.timeout)?;
         let records = clients::list(&mut client)?.clients;
         let Some(own) = Self::installed_record(&records)? else { return Ok(()) };
         let mut others = records.iter().filter(|it| it.certificate != own.certificate);
@@ -126,7 +120,7 @@ impl Remote {
                      certificate: run hsm setup again once they accept changes"
                 .into(),
         })?;
-        report.created("the key machines' record of the certificate in use");
+        context.created("the key machines' record of the certificate in use");
         Ok(())
     }
 
@@ -140,8 +134,8 @@ impl Remote {
     }
 
     /// Fails unless these engines are the ones that this machine has joined with another anchor.
-    fn check_may_change_anchor(&self, timeout: Duration) -> Result<(), CliError> {
-        let list = clients::list(&mut Client::connect(&self.endpoints, timeout)?)?;
+    fn check_may_change_anchor(&self, context: &Context) -> Result<(), CliError> {
+        let list = clients::list(&mut Client::connect(&self.endpoints, context.timeout)?)?;
         if Self::installed_record(&list.clients)?.is_none() {
             return Err(CliError::setup(
                 CliError::REFUSED,
@@ -162,9 +156,9 @@ impl Remote {
         }
     }
 
-    pub(super) fn warn_of_unused_password(&self, report: &Report) {
+    pub(super) fn warn_of_unused_password(&self, context: &Context) {
         if self.password.is_none() && files::exists(&Path::new(DIRECTORY).join(PASSWORD)) {
-            report.warn(format_args!(
+            context.warn(format_args!(
                 "this machine logs in by its certificate: delete any `password-file` from [hsm] in \
                  {PROXY_CONFIGURATION}, send the proxy SIGUSR2 as in docs/upgrade.md, and then \
                  delete {DIRECTORY}/{PASSWORD}"
@@ -192,13 +186,15 @@ impl Remote {
     }
 
     /// Fails if this machine's own engines have keys that the remote ones may lack.
-    pub(super) fn check_replaces_local_engines(&self, timeout: Duration) -> Result<(), CliError> {
+    pub(super) fn check_replaces_local_engines(&self, context: &Context) -> Result<(), CliError> {
         let settings = Settings::read()?;
         if !settings.has_store() {
             return Ok(());
         }
-        let local = engines::connect(settings.sockets(), timeout)?.call(&ClusterInfo)?;
-        if Client::connect(&self.endpoints, timeout)?.call(&ClusterInfo)?.cluster == local.cluster {
+        let local = engines::connect(settings.sockets(), context.timeout)?.call(&ClusterInfo)?;
+        if Client::connect(&self.endpoints, context.timeout)?.call(&ClusterInfo)?.cluster
+            == local.cluster
+        {
             return Ok(());
         }
         Err(CliError::setup(
@@ -210,15 +206,10 @@ impl Remote {
 
     /// Tests every engine, because a closed port would otherwise show only in a failover. One key
     /// machine whose engines all answer is enough. `source` is the file with their addresses.
-    fn prove(
-        mut self,
-        source: &Path,
-        timeout: Duration,
-        report: &Report,
-    ) -> Result<Self, CliError> {
+    fn prove(mut self, source: &Path, context: &Context) -> Result<Self, CliError> {
         let log_in = |remote: &Self| {
             query_all(&remote.endpoints, |endpoint| {
-                let mut client = Client::connect(core::slice::from_ref(endpoint), timeout)?;
+                let mut client = Client::connect(core::slice::from_ref(endpoint), context.timeout)?;
                 client.login(&remote.identity())?;
                 client.call(&ListKeys { after: None, limit: 1 })?;
                 // Ignore errors: the session expires anyway.
@@ -241,13 +232,14 @@ impl Remote {
             return Err(self.explain(failures.swap_remove(0).1, source));
         }
         let answering: Vec<_> = self.endpoints.iter().map(ToString::to_string).collect();
-        report.note(format_args!("the engines at {} answer", answering.join(" and ")));
+        context.note(format_args!("the engines at {} answer", answering.join(" and ")));
         for (_, error) in failures {
             match &error {
                 Error::NoEngine { engines } if let Some(engine) = engines.first() => {
-                    report.warn(format_args!("{engine}; if that machine runs, check its firewall"));
+                    context
+                        .warn(format_args!("{engine}; if that machine runs, check its firewall"));
                 }
-                _ => report.warn(format_args!("one of the other engines fails: {error}")),
+                _ => context.warn(format_args!("one of the other engines fails: {error}")),
             }
         }
         Ok(self)
@@ -291,18 +283,18 @@ impl Remote {
 }
 
 /// Installs the content of a proven join file. It replaces that of an earlier one.
-pub(super) fn install(file: &JoinFile, proxy: &Account, report: &Report) -> Result<(), CliError> {
+pub(super) fn install(file: &JoinFile, proxy: &Account, context: &Context) -> Result<(), CliError> {
     let directory = Path::new(DIRECTORY);
     Owners::operators().check(directory, Kind::Directory)?;
     for (name, content, mode) in contents(file) {
         let path = directory.join(name);
         let old = file::read_secret(&path, content.expose().len());
         if old.is_ok_and(|old| *old == content.expose()) {
-            report.kept(path.display());
+            context.kept(path.display());
         } else {
             files::create_parent(&path)?;
             file::write(&path, content.expose(), mode, true)?;
-            report.created(path.display());
+            context.created(path.display());
         }
         if mode == files::PRIVATE {
             proxy.chown_from_root(&path, Kind::Secret)?;
@@ -313,10 +305,10 @@ pub(super) fn install(file: &JoinFile, proxy: &Account, report: &Report) -> Resu
 
 /// Keeps the proxy's unit from starting a packaged engine that has no configuration, and warns of
 /// keys that are still on this machine.
-pub(super) fn disable_local_engines(report: &Report) -> Result<(), CliError> {
+pub(super) fn disable_local_engines(context: &Context) -> Result<(), CliError> {
     let settings = Settings::read()?;
     if settings.has_store() {
-        report.warn(format_args!(
+        context.warn(format_args!(
             "{} still has keys, which root on this machine can read: see \"Move from a single \
              machine\" in docs/key-machine.md",
             settings.state_directory().display()
@@ -327,7 +319,7 @@ pub(super) fn disable_local_engines(report: &Report) -> Result<(), CliError> {
         && query("systemctl", &["cat", "hsm-engine.service"]).is_some()
     {
         run(command("systemctl").args(["mask", "hsm-engine.service"]), "run this command again")?;
-        report.created("mask of hsm-engine.service");
+        context.created("mask of hsm-engine.service");
     }
     Ok(())
 }

@@ -14,9 +14,9 @@ use super::anchor::Anchor;
 use super::answers::{CA_USER, DEFAULT_ADMIN, UnsealAnswer, is_wildcard};
 use super::backups::{self, BackupRecipient};
 use super::cluster::PasswordUser;
+use super::context::Context;
 use super::engines::Settings;
 use super::interview::{self, Retry, question, yes_or_no};
-use super::report::Report;
 use super::{files, proxy};
 use crate::error::CliError;
 
@@ -49,15 +49,15 @@ impl KeyAnswers {
     pub(super) fn obtain(
         file: Option<&Path>,
         offers_tpm: bool,
-        report: &Report,
+        context: &Context,
     ) -> Result<Self, CliError> {
         let saved = Path::new(SAVED_KEY_ANSWERS);
         let Some(file) = file else {
-            files::ensure(saved, files::PUBLIC, report, || ask(offers_tpm))?;
+            files::ensure(saved, files::PUBLIC, context, || ask(offers_tpm))?;
             return Self::read(saved);
         };
         let answers = Self::read(file)?;
-        Self::save(&answers.address, &answers.admin().name, report)?;
+        Self::save(&answers.address, &answers.admin().name, context)?;
         if Self::read(saved)?.address != answers.address {
             let problem = format!("{SAVED_KEY_ANSWERS} has another `address`, and was left alone");
             let advice = "correct it there, and run this command again";
@@ -70,9 +70,9 @@ impl KeyAnswers {
     pub(super) fn save(
         address: &Address,
         admin: &UserName,
-        report: &Report,
+        context: &Context,
     ) -> Result<(), CliError> {
-        files::ensure(SAVED_KEY_ANSWERS.as_ref(), files::PUBLIC, report, || {
+        files::ensure(SAVED_KEY_ANSWERS.as_ref(), files::PUBLIC, context, || {
             Ok(format!("{HEADING}address = \"{address}\"\nadmin = \"{admin}\"\n"))
         })
     }

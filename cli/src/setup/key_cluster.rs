@@ -10,10 +10,10 @@ use keycore_wire::Secret;
 use super::anchor::Anchor;
 use super::clients::not_a_key_machine;
 use super::cluster::{Cluster, Location, Session};
+use super::context::Context;
 use super::engines::Settings;
 use super::key_answers::{Address, KeyAnswers, SAVED_KEY_ANSWERS};
 use super::program::has_systemd;
-use super::report::Report;
 use super::trust::Kind;
 use super::{files, proxy};
 use crate::account::Account;
@@ -42,9 +42,9 @@ use members::Members;
 
 /// The options that all commands share.
 pub(super) struct KeyCluster<'a> {
-    /// Has the timeout, and may name the admin and a password file.
+    /// May name the admin and a password file.
     pub(super) connection: &'a Connection,
-    pub(super) report: &'a Report,
+    pub(super) context: &'a Context,
 }
 
 /// This machine, once it has an address and engines.
@@ -55,16 +55,11 @@ struct LocalMachine {
 }
 
 impl KeyCluster<'_> {
-    fn timeout(&self) -> Duration {
-        self.connection.timeout()
-    }
-
     fn anchor<'a>(&'a self, local: &'a LocalMachine) -> Anchor<'a> {
         Anchor {
             engine_account: &local.engine_account,
             sockets: local.settings.sockets(),
-            timeout: self.timeout(),
-            report: self.report,
+            context: self.context,
         }
     }
 
@@ -82,10 +77,9 @@ impl KeyCluster<'_> {
         let password = given.map_or_else(|| self.connection.password(&admin.name), Ok)?;
         let cluster = Cluster {
             location: Location::Local { sockets: local.settings.sockets(), proxy_account: None },
-            timeout: self.timeout(),
             proxy_user: &proxy::configured_user()?,
             link: None,
-            report: self.report,
+            context: self.context,
         };
         cluster.as_password_user(&admin, password, |session| work(&cluster, session))
     }
@@ -106,7 +100,7 @@ impl KeyCluster<'_> {
         };
         let text = format!("{text}\nkey machines: {}. {tolerance}", members.list());
         let addresses: Vec<_> = voters.iter().map(ToString::to_string).collect();
-        let output = self.report.finish_with(text, None);
+        let output = self.context.finish_with(text, None);
         output.with("machines", addresses.into()).with("may_fail", may_fail.into())
     }
 }

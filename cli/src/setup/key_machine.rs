@@ -2,7 +2,6 @@
 //! See `docs/key-machine.md`.
 
 use std::path::Path;
-use std::time::Duration;
 
 use keycore_wire::{
     ClusterInfo, ClusterState, RequireAdmission, Secret, UserChangePassword, UserInfo, UserName,
@@ -11,6 +10,7 @@ use keycore_wire::{
 
 use super::anchor::Anchor;
 use super::cluster::{self, Cluster, PasswordUser, Session};
+use super::context::Context;
 use super::engines::{self, Settings};
 use super::key_answers::KeyAnswers;
 use super::service::Service;
@@ -43,7 +43,7 @@ impl KeyMachine<'_> {
             && cluster.link.is_none()
             && self.has_users(&cluster::list(&client.into())?)
         {
-            cluster.report.kept("the cluster's users and certificate");
+            cluster.context.kept("the cluster's users and certificate");
             return Ok(());
         } else {
             given.map_or_else(|| admin.password(), Ok)?
@@ -53,7 +53,7 @@ impl KeyMachine<'_> {
             cluster.bind_device(session)?;
             let users = cluster::list(session)?;
             if let Some(ca) = answers.ca().filter(|ca| find(&users, &ca.name).is_none()) {
-                cluster.create(session, &ca.name, Some(ca.new_password(cluster.report)?), None)?;
+                cluster.create(session, &ca.name, Some(ca.new_password(cluster.context)?), None)?;
             }
             anchor.ensure_user(cluster, session, &users)?;
             // Last, because later runs conclude from it that the other steps are done.
@@ -74,17 +74,17 @@ impl KeyMachine<'_> {
 
     /// Ensures that the proxies' user exists and has a password.
     fn ensure_proxy_user(&self, admin: &Session) -> Result<(), CliError> {
-        let Cluster { proxy_user: name, report, .. } = *self.cluster;
+        let Cluster { proxy_user: name, context, .. } = *self.cluster;
         let user = PasswordUser::new(name.clone(), Some(PASSWORD_FILE.as_ref()), "");
         let users = cluster::list(admin)?;
         let Some(existing) = find(&users, name) else {
-            return self.cluster.create(admin, name, Some(user.new_password(report)?), None);
+            return self.cluster.create(admin, name, Some(user.new_password(context)?), None);
         };
         if !existing.password {
-            let new = user.new_password(report)?;
+            let new = user.new_password(context)?;
             let request = UserChangePassword { name: Some(name.clone()), current: None, new };
             admin.borrow_mut().call(&request)?;
-            report.created(format_args!("password of {name}"));
+            context.created(format_args!("password of {name}"));
         }
         // After a restore, the uid of the former machine's proxy may be that of these engines.
         if existing.peer_uid == Some(self.anchor.engine_account.uid) {
@@ -95,8 +95,8 @@ impl KeyMachine<'_> {
 }
 
 /// Returns the user as whom web machines log in.
-pub(super) fn proxy_user(sockets: &Path, timeout: Duration) -> Result<UserName, CliError> {
-    let mut client = engines::connect(sockets, timeout)?;
+pub(super) fn proxy_user(sockets: &Path, context: &Context) -> Result<UserName, CliError> {
+    let mut client = engines::connect(sockets, context.timeout)?;
     if client.hello().state != ClusterState::Active {
         return proxy::configured_user();
     }
@@ -110,7 +110,7 @@ pub(super) fn await_ports(
     cluster: &Cluster<'_>,
 ) -> Result<String, CliError> {
     let settings = Settings::read()?;
-    await_listeners(service, &settings, cluster.timeout)?;
+    await_listeners(service, &settings, cluster.context)?;
     Ok(format!("the engines listen at {}", answers.engines(&settings).join(" and ")))
 }
 
@@ -118,9 +118,9 @@ pub(super) fn await_ports(
 pub(super) fn await_listeners(
     service: &Service<'_>,
     settings: &Settings,
-    timeout: Duration,
+    context: &Context,
 ) -> Result<(), CliError> {
-    service.wait_until(timeout, || match network::closed_port(settings, service.account) {
+    service.wait_until(context.timeout, || match network::closed_port(settings, service.account) {
         Some(port) => Err(format!(
             "no engine listens on port {port}; after a change of the unit or of listen-tcp, \
                  restart the engines"

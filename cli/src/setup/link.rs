@@ -2,13 +2,12 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
-use std::time::Duration;
 
 use keycore_wire::{ClusterId, DeviceName, Secret};
 
+use super::context::Context;
 use super::files;
 use super::program::{self, command, output_with_input};
-use super::report::Report;
 use super::service::Service;
 use super::trust::Kind;
 use crate::account::Account;
@@ -38,10 +37,10 @@ impl Link {
     pub(super) fn prepare(
         name: DeviceName,
         engine_account: &Account,
-        report: &Report,
+        context: &Context,
     ) -> Result<Self, CliError> {
         let program = Self::find_program()?;
-        let account = Account::ensure(PROGRAM, Some(engine_account), report)?;
+        let account = Account::ensure(PROGRAM, Some(engine_account), context)?;
         account.ensure_directory(Path::new(STATE_DIRECTORY), 0o700)?;
         Ok(Self { name, account, program })
     }
@@ -93,14 +92,10 @@ impl Link {
     }
 
     /// Starts the service unless it is running. It needs neither the engines nor the device yet.
-    pub(super) fn ensure_running(
-        &self,
-        timeout: Duration,
-        report: &Report,
-    ) -> Result<(), CliError> {
+    pub(super) fn ensure_running(&self, context: &Context) -> Result<(), CliError> {
         let service = self.service();
         let probe = || if service.is_started() { Ok(()) } else { Err("it is not running") };
-        service.ensure(service.is_started(), timeout, report, probe)
+        service.ensure(service.is_started(), context, probe)
     }
 
     /// Returns the command for a subcommand of the link.

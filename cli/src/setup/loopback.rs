@@ -4,13 +4,13 @@ use std::net::IpAddr;
 
 use http::Uri;
 
-use super::report::Report;
+use super::context::Context;
 
 /// Prints a note if `to` is a server on loopback. Setup can't tell whether that server trusts
 /// localhost, so this is not among the warnings of `--output json`.
-pub(super) fn warn(to: &str, report: &Report) {
+pub(super) fn warn(to: &str, context: &Context) {
     if is_loopback(to) {
-        report.note(format_args!(
+        context.note(format_args!(
             "{to} now sees every visitor as localhost, so pages that it reserves for localhost, \
              like Apache's /server-status, are public until it uses X-Forwarded-For: see \
              docs/web-servers.md"

@@ -1,9 +1,9 @@
 //! Opens the engines' TCP ports to web machines.
 
+use super::context::Context;
 use super::engines::Settings;
 use super::key_answers::SAVED_KEY_ANSWERS;
 use super::program::{RETRY_ADVICE, command, has_systemd, query, run};
-use super::report::Report;
 use super::service::ENGINE_CONFIGURATION;
 use super::trust::{Kind, Owners};
 use super::{files, ports};
@@ -54,12 +54,12 @@ pub(super) fn missing_lines(settings: &Settings) -> String {
 }
 
 /// Creates what the engines need before they can start with those lines.
-pub(super) fn prepare(settings: &Settings, report: &Report) -> Result<(), CliError> {
+pub(super) fn prepare(settings: &Settings, context: &Context) -> Result<(), CliError> {
     if let Some(clients) = &settings.allow_clients
         && Owners::operators().check(clients, Kind::Directory)?.is_none()
     {
         std::fs::create_dir_all(clients).map_err(files::unwritable(clients))?;
-        report.created(clients.display());
+        context.created(clients.display());
     }
     if !has_systemd() {
         return Ok(());
@@ -67,7 +67,7 @@ pub(super) fn prepare(settings: &Settings, report: &Report) -> Result<(), CliErr
     // The operator's own drop-in may admit fewer networks.
     let unit = query("systemctl", &["cat", "hsm-engine.service"]).unwrap_or_default();
     if !unit.lines().any(|line| line.trim() == "PrivateNetwork=no") {
-        files::ensure(DROP_IN.as_ref(), files::PUBLIC, report, || Ok(DROP_IN_TEXT))?;
+        files::ensure(DROP_IN.as_ref(), files::PUBLIC, context, || Ok(DROP_IN_TEXT))?;
     }
     run(command("systemctl").arg("daemon-reload"), RETRY_ADVICE).map(drop)
 }

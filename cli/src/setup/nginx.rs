@@ -10,10 +10,10 @@ use keycore_files::is_unprintable;
 use serde::Deserialize;
 use toml::{Table, Value};
 
+use super::context::Context;
 use super::files;
 use super::ports;
 use super::program::command;
-use super::report::Report;
 use super::service::PROXY_CONFIGURATION;
 use super::trust::Kind;
 use crate::account::Account;
@@ -273,29 +273,29 @@ impl Import {
     }
 
     /// Warns about what the operator has to do, given the addresses that the proxy listens on.
-    pub(super) fn report_remaining_steps(&self, listen: &[SocketAddr], report: &Report) {
+    pub(super) fn report_remaining_steps(&self, listen: &[SocketAddr], context: &Context) {
         for note in &self.notes {
-            report.warn(note);
+            context.warn(note);
         }
         if !self.notes.is_empty() {
-            report.warn(format_args!(
+            context.warn(format_args!(
                 "review {PROXY_CONFIGURATION}: what is reported as refused is not served"
             ));
         }
         if self.acme.is_some() {
-            report.warn(
+            context.warn(
                 "certbot's certificates are served until the proxy has its own, which needs port \
                  443 or 80. If `hsm-proxy certificates` then shows failures, run `hsm-proxy renew \
                  --all`. Afterwards, `certbot delete` those that no other program uses",
             );
         }
         match self.listen.iter().find(|address| !listen.contains(address)) {
-            Some(address) => report.warn(format_args!(
+            Some(address) => context.warn(format_args!(
                 "nginx was not stopped, and the proxy does not serve {address} yet: continue at \
                  step 4 of \"Moving a site over\" in docs/from-nginx.md"
             )),
             None if self.listen.is_empty() => {}
-            None => report.warn(
+            None => context.warn(
                 "nginx was not changed: run `systemctl disable nginx`, or remove its servers, so \
                  that it does not take the proxy's ports at the next boot",
             ),

@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use glob::MatchOptions;
 use hsm_certs::DnsName;
@@ -14,9 +13,9 @@ use serde::Deserialize;
 use toml::{Table, Value};
 
 use super::answers::{Answers, Hosts, Source};
+use super::context::Context;
 use super::join::Remote;
 use super::program::{command, has_systemd, run};
-use super::report::Report;
 use super::service::{PROXY_CONFIGURATION, Service, is_active};
 use super::{access_log, diagnostics, dns_helper, draft, files, handshake, ports};
 use crate::error::CliError;
@@ -50,7 +49,7 @@ impl<'a> Proxy<'a> {
         program: &Path,
         answers: &'a Answers,
         remote: Option<&Remote>,
-        report: &Report,
+        context: &Context,
     ) -> Result<Self, CliError> {
         let existing = ExistingConfig::read()?;
         let (listen, redirect_listen) = match &existing {
@@ -59,7 +58,7 @@ impl<'a> Proxy<'a> {
                 let listen = free_addresses(answers)?;
                 let redirect_listen = answers.redirect_listen.clone();
                 let redirect_listen = redirect_listen
-                    .unwrap_or_else(|| default_redirect_addresses(answers, &listen, report));
+                    .unwrap_or_else(|| default_redirect_addresses(answers, &listen, context));
                 if let Source::Nginx(import) = &answers.source {
                     import.check_addresses(&listen, &redirect_listen, &answers.advice())?;
                 }
@@ -123,16 +122,16 @@ impl<'a> Proxy<'a> {
     }
 
     /// Keeps one client from using up a device that makes `rate` signatures a second, if known.
-    pub(super) fn limit_clients(&mut self, rate: Option<f64>, report: &Report) {
+    pub(super) fn limit_clients(&mut self, rate: Option<f64>, context: &Context) {
         let limit = client_limit(rate);
         if self.existing.is_some() || matches!(self.answers.source, Source::Nginx(_)) {
-            report.warn(format_args!(
+            context.warn(format_args!(
                 "existing keys stay where they are until they are replaced, and one client can use \
                  up the device unless {PROXY_CONFIGURATION} limits it: see docs/devices.md"
             ));
         } else {
             self.client_limit = Some(limit);
-            report.note(format_args!(
+            context.note(format_args!(
                 "each client address may open {limit} connections a second; behind a load \
                  balancer, change [limits] in {PROXY_CONFIGURATION}"
             ));
@@ -153,13 +152,12 @@ impl<'a> Proxy<'a> {
     pub(super) fn ensure(
         &self,
         service: &Service<'_>,
-        timeout: Duration,
-        report: &Report,
+        context: &Context,
     ) -> Result<String, CliError> {
         let Service { account, configuration, .. } = service;
         account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
-        dns_helper::ensure(service, report)?;
-        files::ensure(configuration, files::PUBLIC, report, || {
+        dns_helper::ensure(service, context)?;
+        files::ensure(configuration, files::PUBLIC, context, || {
             let text = self.configuration();
             let advice = match self.answers.source {
                 Source::Nginx(_) => {
@@ -167,28 +165,32 @@ impl<'a> Proxy<'a> {
                 }
                 _ => self.answers.advice(),
             };
-            draft::with_file(&text, |draft| self.check(service, draft, advice, report))?;
+            draft::with_file(&text, |draft| self.check(service, draft, advice, context))?;
             Ok(text)
         })?;
         if let Some(existing) = &self.existing {
-            self.compare(existing, report)?;
+            self.compare(existing, context)?;
             let advice = format!("fix {PROXY_CONFIGURATION}, and run hsm setup again");
-            self.check(service, configuration, advice, report)?;
+            self.check(service, configuration, advice, context)?;
         }
-        access_log::ensure_rotation(&ExistingConfig::load(configuration)?.logs(), account, report)?;
+        access_log::ensure_rotation(
+            &ExistingConfig::load(configuration)?.logs(),
+            account,
+            context,
+        )?;
         let address = self.address();
         let host = &self.answers.hosts[0];
         let is_running = ports::has_listener(account.uid, address.port());
-        let outcome = service.ensure(is_running, timeout, report, || {
+        let outcome = service.ensure(is_running, context, || {
             // If nginx still owned the port, it would respond with the same certificate.
             if !ports::has_listener(account.uid, address.port()) && !is_active(account.name) {
                 return Err(std::io::Error::other(format!("it is not listening on {address}")));
             }
-            handshake::connect(address, host, timeout)
+            handshake::connect(address, host, context.timeout)
         });
-        outcome.map_err(|error| self.order_failure(service, &error, report).unwrap_or(error))?;
+        outcome.map_err(|error| self.order_failure(service, &error, context).unwrap_or(error))?;
         if matches!(self.answers.source, Source::Acme(_)) {
-            report_account(service, report);
+            report_account(service, context);
         }
         Ok(url(host, address))
     }
@@ -198,7 +200,7 @@ impl<'a> Proxy<'a> {
         &self,
         service: &Service<'_>,
         error: &CliError,
-        report: &Report,
+        context: &Context,
     ) -> Option<CliError> {
         let Answers { hosts, source, .. } = self.answers;
         if error.exit_code() != CliError::TEMPORARY || !matches!(source, Source::Acme(_)) {
@@ -216,7 +218,7 @@ impl<'a> Proxy<'a> {
         let problem = format!("the ACME order for {} failed: {reason}", hosts[0]);
         let checked = ask(&["check"]);
         if checked.is_some_and(|it| diagnostics::is_excluded_by_caa(&it, hosts)) {
-            report_account(service, report);
+            report_account(service, context);
             let advice = "publish the CAA record above, and run hsm-proxy renew --all";
             return Some(CliError::setup(CliError::TEMPORARY, problem, advice));
         }
@@ -242,18 +244,18 @@ impl<'a> Proxy<'a> {
         service: &Service<'_>,
         file: &Path,
         mut advice: String,
-        report: &Report,
+        context: &Context,
     ) -> Result<(), CliError> {
         let certificate = self.answers.certificate_path();
         if certificate.exists() {
             advice += &format!("; for another certificate, remove {}", certificate.display());
         }
-        run_check(service, file, &advice, report)
+        run_check(service, file, &advice, context)
     }
 
     /// Fails if the existing configuration lacks the site, and warns about answers that have no
     /// effect.
-    fn compare(&self, existing: &ExistingConfig, report: &Report) -> Result<(), CliError> {
+    fn compare(&self, existing: &ExistingConfig, context: &Context) -> Result<(), CliError> {
         let answers = self.answers;
         let path = Path::new(PROXY_CONFIGURATION);
         if let Source::Nginx(import) = &answers.source {
@@ -297,7 +299,7 @@ impl<'a> Proxy<'a> {
         ];
         for (key, _) in keys.iter().filter(|(_, matches)| !matches) {
             let path = path.display();
-            report.warn(format_args!(
+            context.warn(format_args!(
                 "`{key}` in {path} differs from the answers, and was not changed"
             ));
         }
@@ -375,19 +377,15 @@ impl<'a> Proxy<'a> {
 
 /// Starts the proxy with a restored configuration, and tests each site with a handshake. The result
 /// is an error or incomplete unless all sites work.
-pub(super) fn start_restored(
-    service: &Service<'_>,
-    timeout: Duration,
-    report: &Report,
-) -> Result<Output, CliError> {
+pub(super) fn start_restored(service: &Service<'_>, context: &Context) -> Result<Output, CliError> {
     let Service { account, configuration, .. } = service;
     let config = ExistingConfig::load(configuration)?;
     account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
-    dns_helper::ensure(service, report)?;
-    access_log::ensure_rotation(&config.logs(), account, report)?;
+    dns_helper::ensure(service, context)?;
+    access_log::ensure_rotation(&config.logs(), account, context)?;
     let address = config.proxy.listen.first().copied().unwrap_or(DEFAULT_LISTEN);
     let is_listening = || ports::has_listener(account.uid, address.port());
-    service.ensure(is_listening(), timeout, report, || {
+    service.ensure(is_listening(), context, || {
         match is_listening() || is_active(account.name) {
             true => Ok(()),
             false => Err(format!("it is not listening on {address}")),
@@ -405,22 +403,22 @@ pub(super) fn start_restored(
         let mut testable = names.iter().filter(|name| has_files || !name.contains('*'));
         match testable.find_map(|name| name.parse::<DnsName>().ok()) {
             Some(host) => hosts.push(host),
-            None => report.warn(format_args!("{} was not tested", names.join(", "))),
+            None => context.warn(format_args!("{} was not tested", names.join(", "))),
         }
     }
     let failing = RefCell::new(hosts.iter().map(|host| (host, String::new())).collect::<Vec<_>>());
     // After a timeout, `failing` has the reasons.
-    let _ = service.wait_until(timeout, || {
+    let _ = service.wait_until(context.timeout, || {
         let mut failing = failing.borrow_mut();
         failing.retain_mut(|(host, reason)| {
-            let outcome = handshake::connect(address, host, timeout);
+            let outcome = handshake::connect(address, host, context.timeout);
             outcome.map_err(|error| *reason = error.to_string()).is_err()
         });
         if failing.is_empty() { Ok(()) } else { Err("a handshake fails") }
     });
     let failing = failing.into_inner();
     // This finds what a handshake does not, such as expired certificates and missing upstreams.
-    let checked = run_check(service, configuration, "", report);
+    let checked = run_check(service, configuration, "", context);
 
     let working = hosts.iter().filter(|host| failing.iter().all(|(other, _)| other != host));
     let urls: Vec<_> = working.map(|host| url(host, address)).collect();
@@ -439,7 +437,7 @@ pub(super) fn start_restored(
     } else if urls.is_empty() {
         lines.push("the proxy is running, but no site was tested".to_owned());
     }
-    let output = report.finish_with(lines.join("\n"), urls.first().map(String::as_str));
+    let output = context.finish_with(lines.join("\n"), urls.first().map(String::as_str));
     Ok(output.with("urls", urls.into()).with("problems", problems.into()).incomplete(exit))
 }
 
@@ -448,7 +446,7 @@ fn run_check(
     service: &Service<'_>,
     file: &Path,
     advice: &str,
-    report: &Report,
+    context: &Context,
 ) -> Result<(), CliError> {
     let check = |format: &[&str]| {
         let mut check = command(&service.program);
@@ -462,18 +460,18 @@ fn run_check(
         CliError::setup(CliError::REFUSED, problem, "install the same version of hsm and hsm-proxy")
     })?;
     for warning in warnings {
-        report.warn(warning);
+        context.warn(warning);
     }
     Ok(())
 }
 
 /// Prints the ACME account and the CAA records for it. The site works without them.
-fn report_account(service: &Service<'_>, report: &Report) {
+fn report_account(service: &Service<'_>, context: &Context) {
     let mut show = command(&service.program);
     show.args(["acme", "account", "--as", service.account.name, "--config"]);
     match run(show.arg(&service.configuration), "") {
-        Ok(output) => output.lines().for_each(|line| report.note(line)),
-        Err(error) => report.warn(format_args!("the CAA record is unknown: {error}")),
+        Ok(output) => output.lines().for_each(|line| context.note(line)),
+        Err(error) => context.warn(format_args!("the CAA record is unknown: {error}")),
     }
 }
 
@@ -522,7 +520,7 @@ pub(super) fn has_socket_unit() -> bool {
 fn default_redirect_addresses(
     answers: &Answers,
     listen: &[SocketAddr],
-    report: &Report,
+    context: &Context,
 ) -> Vec<SocketAddr> {
     let standard = listen.iter().filter(|address| address.port() == ports::HTTPS);
     let addresses: Vec<_> = match &answers.source {
@@ -534,9 +532,9 @@ fn default_redirect_addresses(
         if let Source::Nginx(import) = &answers.source
             && import.needs_plain_listener
         {
-            return spare_addresses(addresses, listen, report);
+            return spare_addresses(addresses, listen, context);
         }
-        report.warn(format_args!(
+        context.warn(format_args!(
             "port {port} is in use, so the proxy will not redirect HTTP to HTTPS: once it is free, \
              set `plain-listen` in {PROXY_CONFIGURATION}"
         ));
@@ -549,7 +547,7 @@ fn default_redirect_addresses(
 fn spare_addresses(
     mut addresses: Vec<SocketAddr>,
     listen: &[SocketAddr],
-    report: &Report,
+    context: &Context,
 ) -> Vec<SocketAddr> {
     let is_in_use = |address: &&SocketAddr| listen.contains(address) || ports::is_in_use(address);
     for spare in 8080..8180 {
@@ -560,7 +558,7 @@ fn spare_addresses(
             continue;
         }
         addresses.iter_mut().filter(|it| it.port() == used).for_each(|it| it.set_port(spare));
-        report.warn(format_args!(
+        context.warn(format_args!(
             "port {used} is in use, so the proxy serves its plain HTTP on port {spare}: once it is \
              free, replace {spare} in {PROXY_CONFIGURATION}"
         ));

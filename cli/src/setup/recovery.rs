@@ -6,7 +6,7 @@ use std::path::Path;
 use keycore_backup::Share;
 use zeroize::Zeroizing;
 
-use super::report::Report;
+use super::context::Context;
 use super::trust::{Kind, Owners};
 use crate::error::CliError;
 use crate::file::ReservedFile;
@@ -44,12 +44,12 @@ impl Recovery {
         self,
         secrets: &[&[u8]],
         purpose: &str,
-        report: &Report,
+        context: &Context,
     ) -> Result<(), CliError> {
         let lines = secrets.iter().map(|secret| Zeroizing::new([secret, &b"\n"[..]].concat()));
         if self.files.is_empty() {
-            // Bypass the report, which would repeat the secrets in `--output json`.
-            report.warn(format_args!("copy what follows, which is shown only once. {purpose}"));
+            // Bypass the context, which would repeat the secrets in `--output json`.
+            context.warn(format_args!("copy what follows, which is shown only once. {purpose}"));
             return lines
                 .into_iter()
                 .try_for_each(|line| io::stderr().write_all(&line))
@@ -58,7 +58,7 @@ impl Recovery {
         let paths: Vec<_> =
             self.files.iter().map(|file| file.path().display().to_string()).collect();
         self.files.into_iter().zip(lines).try_for_each(|(file, line)| file.fill(&line))?;
-        report.warn(format_args!("move {} off this machine. {purpose}", paths.join(", ")));
+        context.warn(format_args!("move {} off this machine. {purpose}", paths.join(", ")));
         Ok(())
     }
 }

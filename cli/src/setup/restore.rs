@@ -2,7 +2,6 @@
 //! `docs/backup.md`.
 
 use std::path::Path;
-use std::time::Duration;
 
 use keycore_backup::{BackupReader, Identity, Manifest};
 use keycore_wire::{ADMISSION_RECORD_KIND, BackupEndBy, ClusterInfo, ClusterState, Secret};
@@ -10,12 +9,12 @@ use keycore_wire::{ADMISSION_RECORD_KIND, BackupEndBy, ClusterInfo, ClusterState
 use super::anchor::Anchor;
 use super::clients::{self, Clients};
 use super::cluster::{Cluster, Location};
+use super::context::Context;
 use super::engines::{self, Engines, Requirements, Settings};
 use super::key_answers::{KeyAnswers, SAVED_KEY_ANSWERS};
 use super::key_machine::{self, KeyMachine};
 use super::link::Link;
 use super::program::{self, command, has_systemd, run};
-use super::report::Report;
 use super::saved::Archive;
 use super::service::{ENGINE_CONFIGURATION, PROXY_CONFIGURATION, Service};
 use super::trust::{Kind, Owners};
@@ -40,12 +39,15 @@ pub(super) struct Restore<'a> {
 }
 
 impl Restore<'_> {
-    pub(super) fn run(&self, connection: &Connection, report: &Report) -> Result<Output, CliError> {
+    pub(super) fn run(
+        &self,
+        connection: &Connection,
+        context: &Context,
+    ) -> Result<Output, CliError> {
         let Self { unseal, recovery_dir, .. } = *self;
         let engine_program = program::find("hsm-engine")?;
         let proxy_program =
             (!self.is_key_machine).then(|| program::find("hsm-proxy")).transpose()?;
-        let timeout = connection.timeout();
 
         // Find mistakes in the options before creating anything.
         let identity = self.identity.read()?;
@@ -73,9 +75,9 @@ impl Restore<'_> {
             return Err(CliError::setup(CliError::USAGE, problem, advice));
         }
 
-        let engine_account = Account::ensure("hsm-engine", None, report)?;
+        let engine_account = Account::ensure("hsm-engine", None, context)?;
         let proxy_account = (!self.is_key_machine)
-            .then(|| Account::ensure("hsm-proxy", Some(&engine_account), report))
+            .then(|| Account::ensure("hsm-proxy", Some(&engine_account), context))
             .transpose()?;
         let proxy_account = proxy_account.as_ref();
         let engine_service = Service::engine(engine_program, &engine_account);
@@ -88,14 +90,14 @@ impl Restore<'_> {
                 recovery_dir,
                 backup_recipient,
             };
-            let mut engines = engines::start(&engine_service, &requirements, timeout, report)?;
+            let mut engines = engines::start(&engine_service, &requirements, context)?;
             check_not_another_cluster(&mut engines, &manifest)?;
             Ok::<_, CliError>(engines)
         };
         // No saved file may reach a machine that has another cluster.
         let started = has_store.then(|| start(None)).transpose()?;
         if let Some(archive) = &archive {
-            archive.install(&engine_account, proxy_account, report)?;
+            archive.install(&engine_account, proxy_account, context)?;
             if has_systemd() {
                 // The archive may have units or drop-ins.
                 run(command("systemctl").arg("daemon-reload"), "run this command again")?;
@@ -106,32 +108,31 @@ impl Restore<'_> {
             settings.check_unseal(method, recovery_dir)?;
         }
         for name in settings.local_devices() {
-            Link::prepare(name.clone(), &engine_account, report)?;
+            Link::prepare(name.clone(), &engine_account, context)?;
         }
-        settings.prepare_backups(&engine_account, report);
+        settings.prepare_backups(&engine_account, context);
         let has_web_machines = self.is_key_machine || files::exists(SAVED_KEY_ANSWERS.as_ref());
         let mut answers = None;
         if has_web_machines {
             network::check_has_no_other_clients(&settings)?;
-            answers = Some(KeyAnswers::obtain(self.answers, false, report)?);
+            answers = Some(KeyAnswers::obtain(self.answers, false, context)?);
         }
         let mut engines = match started {
             Some(engines) => engines,
             None => start(answers.as_ref().and_then(|it| it.backup_recipient))?,
         };
-        self.ensure_cluster(&mut engines, &identity, &manifest, timeout, report)?;
+        self.ensure_cluster(&mut engines, &identity, &manifest, context)?;
         drop(identity);
 
         let proxy_user = match self.is_key_machine {
-            true => key_machine::proxy_user(&engines.sockets, timeout)?,
+            true => key_machine::proxy_user(&engines.sockets, context)?,
             false => proxy::configured_user()?,
         };
         let cluster = Cluster {
             location: Location::Local { sockets: &engines.sockets, proxy_account },
-            timeout,
             proxy_user: &proxy_user,
             link: None,
-            report,
+            context,
         };
         if let Some(account) = proxy_account {
             let password = admin_password.as_ref().map(Secret::duplicate);
@@ -140,21 +141,20 @@ impl Restore<'_> {
         for link in &engines.links {
             // Sites with other keys work without this device.
             if let Err(error) = (Cluster { link: Some(link), ..cluster }).await_device() {
-                report.warn(error);
+                context.warn(error);
             }
         }
-        let anchor =
-            Anchor { engine_account: &engine_account, sockets: &engines.sockets, timeout, report };
+        let anchor = Anchor { engine_account: &engine_account, sockets: &engines.sockets, context };
         let mut listening = String::new();
         if let Some(mut answers) = answers {
             if answers.unseal.is_some() {
-                unseal::warn_without_tpm(report);
+                unseal::warn_without_tpm(context);
             }
             answers.admin = connection.user.clone().or(answers.admin);
             KeyMachine { cluster: &cluster, anchor: &anchor, answers: &answers }
                 .ensure(admin_password)?;
             let web_machines = Clients::open(&engines.settings, &anchor)?.ensure_recorded()?;
-            report.warn(format_args!(
+            context.warn(format_args!(
                 "{}. Run hsm setup --remove-proxy for any that you removed after the backup",
                 clients::summary(&web_machines)
             ));
@@ -162,7 +162,7 @@ impl Restore<'_> {
         }
         match proxy_program.zip(proxy_account) {
             Some((program, account)) => {
-                proxy::start_restored(&Service::proxy(program, account), timeout, report)
+                proxy::start_restored(&Service::proxy(program, account), context)
             }
             None => Clients::open(&engines.settings, &anchor)?.finish(&listening),
         }
@@ -195,8 +195,7 @@ impl Restore<'_> {
         engines: &mut Engines,
         identity: &Identity,
         manifest: &Manifest,
-        timeout: Duration,
-        report: &Report,
+        context: &Context,
     ) -> Result<(), CliError> {
         let manual_step = |problem: &str, step: &str| {
             let advice = format!("{step}, then this command again");
@@ -213,12 +212,12 @@ impl Restore<'_> {
         let is_new = client.hello().state == ClusterState::Uninitialized;
         match link {
             _ if !is_new => {}
-            Some(link) => unseal::initialize(link, self.recovery_dir, report, |method| {
+            Some(link) => unseal::initialize(link, self.recovery_dir, context, |method| {
                 backup::begin_restore(client, identity)?;
                 backup::send_chunks(client, self.backup)?;
                 let created = client.call(&BackupEndBy { method });
                 let created = created.map_err(|error| backup::with_path(self.backup, error))?;
-                report.created(&what);
+                context.created(&what);
                 Ok(created)
             })?,
             None if settings.starts_sealed() => {
@@ -228,26 +227,26 @@ impl Restore<'_> {
             None => {
                 backup::begin_restore(client, identity)?;
                 backup::send_backup(client, self.backup)?;
-                report.created(&what);
+                context.created(&what);
             }
         }
         if is_new {
-            backup::engine_warnings(client).into_iter().for_each(|text| report.warn(text));
+            backup::engine_warnings(client).into_iter().for_each(|text| context.warn(text));
         }
         if link.is_some() {
-            unseal::await_unsealed(links, sockets, timeout)?;
+            unseal::await_unsealed(links, sockets, context)?;
         }
-        *client = engines::connect(sockets, timeout)?;
+        *client = engines::connect(sockets, context.timeout)?;
         if client.hello().state == ClusterState::Sealed {
             return manual_step("the engines are sealed", "run hsm cluster unseal");
         }
         // Sealed engines could not tell which backup they are from.
         check_not_another_cluster(engines, manifest)?;
         if !is_new {
-            report.kept(what);
+            context.kept(what);
         }
         if engines.settings.has_cluster_table() {
-            report.warn(format_args!(
+            context.warn(format_args!(
                 "a restored store is not shared: check [cluster] in {ENGINE_CONFIGURATION}, and \
                  see \"Restore a backup\" in docs/machines.md"
             ));

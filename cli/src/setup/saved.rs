@@ -4,10 +4,10 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use super::context::Context;
 use super::engines::Settings;
 use super::key_answers::SAVED_KEY_ANSWERS;
 use super::program::{RETRY_ADVICE, command, run};
-use super::report::Report;
 use super::service::ENGINE_CONFIGURATION;
 use super::trust::{Kind, Owners};
 use super::{client_directory, files, link, network, proxy};
@@ -59,12 +59,12 @@ impl Archive {
         &self,
         engine: &Account,
         proxy: Option<&Account>,
-        report: &Report,
+        context: &Context,
     ) -> Result<(), CliError> {
         // tar gives the files of an unknown user its old uid, which may be another user's here.
         let ensure_user = |name| {
             let is_saved = self.contains(&format!("/etc/{name}"));
-            is_saved.then(|| Account::ensure(name, Some(engine), report)).transpose()
+            is_saved.then(|| Account::ensure(name, Some(engine), context)).transpose()
         };
         let device_link = ensure_user(link::PROGRAM)?;
         let store_link = ensure_user("hsm-store-link")?;
@@ -92,7 +92,7 @@ impl Archive {
             proxy,
             device_link.as_ref(),
             store_link.as_ref(),
-            report,
+            context,
         );
         // The archive of a single machine lacks these.
         if proxy.is_none() && settings.listen_tcp.is_empty() {
@@ -129,13 +129,13 @@ impl Archive {
                 let _ = fs::remove_dir(directory);
             }
         }
-        merge(&root, Path::new("/"), report)
+        merge(&root, Path::new("/"), context)
     }
 }
 
 /// Copies the entries of `from` that `to` lacks, and warns about files that differ. A missing
 /// directory appears at once with all its content, so an interrupted run can be repeated.
-fn merge(from: &Path, to: &Path, report: &Report) -> Result<(), CliError> {
+fn merge(from: &Path, to: &Path, context: &Context) -> Result<(), CliError> {
     let unreadable = |source| CliError::Read { path: from.to_owned(), source };
     let mut entries: Vec<_> = fs::read_dir(from).and_then(Iterator::collect).map_err(unreadable)?;
     entries.sort_by_key(fs::DirEntry::file_name);
@@ -144,17 +144,17 @@ fn merge(from: &Path, to: &Path, report: &Report) -> Result<(), CliError> {
         let target = to.join(entry.file_name());
         if !files::exists(&target) {
             copy(&source, &target)?;
-            report.created(target.display());
+            context.created(target.display());
         } else if !entry.file_type().map_err(unreadable)?.is_dir() {
             if !is_same(&source, &target) {
                 let target = target.display();
-                report.warn(format_args!("{target} differs from the saved file, and was kept"));
+                context.warn(format_args!("{target} differs from the saved file, and was kept"));
             }
         } else if Owners::operators().check(&target.join(PARTIAL), Kind::Directory).is_ok() {
-            merge(&source, &target, report)?;
+            merge(&source, &target, context)?;
         } else {
             // Its owner could redirect what root writes there.
-            report.kept(format_args!("{} (no saved files were added)", target.display()));
+            context.kept(format_args!("{} (no saved files were added)", target.display()));
         }
     }
     Ok(())
@@ -211,13 +211,13 @@ fn with_local_uids(
     proxy: Option<&Account>,
     device_link: Option<&Account>,
     store_link: Option<&Account>,
-    report: &Report,
+    context: &Context,
 ) -> String {
     let mut text = saved.to_owned();
     let mut edits = Vec::new();
     if let Some(allowed) = &settings.allow_uids {
         if allowed.get_ref().len() > 1 {
-            report.warn(format_args!(
+            context.warn(format_args!(
                 "the saved `allow-uids` was {:?}, and setup allows only the proxy: add this \
                  machine's uids of the other programs to {ENGINE_CONFIGURATION}",
                 allowed.get_ref()

@@ -12,8 +12,8 @@ use keycore_wire::DeviceName;
 use rustix::process::{Resource, Rlimit, setrlimit};
 use rustix::thread::{CapabilitySet, capability_is_in_bounding_set};
 
+use super::context::Context;
 use super::program::{command, has_systemd, query, run};
-use super::report::Report;
 use super::{files, units};
 use crate::account::Account;
 use crate::error::CliError;
@@ -100,8 +100,7 @@ impl<'a> Service<'a> {
     pub(super) fn ensure<T, E: Display>(
         &self,
         is_running: bool,
-        timeout: Duration,
-        report: &Report,
+        context: &Context,
         probe: impl Fn() -> Result<T, E>,
     ) -> Result<T, CliError> {
         let name = &self.name;
@@ -109,17 +108,17 @@ impl<'a> Service<'a> {
         let is_running = is_running || is_active;
         if is_active {
             // It may have been started manually.
-            units::enable(name, report)?;
+            units::enable(name, context)?;
         } else if !is_running && has_systemd() {
-            self.start_unit(report)?;
+            self.start_unit(context)?;
         } else if !has_systemd() {
-            self.ensure_log_rotation(report)?;
+            self.ensure_log_rotation(context)?;
         }
-        let ready = self.poll(!is_running && !has_systemd(), timeout, probe)?;
+        let ready = self.poll(!is_running && !has_systemd(), context.timeout, probe)?;
         if is_running {
-            report.kept(format_args!("service {name} (already running)"));
+            context.kept(format_args!("service {name} (already running)"));
         } else {
-            report.created(format_args!("service {name} (started; log: {})", self.log_location()));
+            context.created(format_args!("service {name} (started; log: {})", self.log_location()));
         }
         Ok(ready)
     }
@@ -163,9 +162,9 @@ impl<'a> Service<'a> {
         }
     }
 
-    fn start_unit(&self, report: &Report) -> Result<(), CliError> {
+    fn start_unit(&self, context: &Context) -> Result<(), CliError> {
         let unit = format!("{}.service", self.name);
-        units::install(&unit, &with_program(self.unit, self.account.name, &self.program), report)?;
+        units::install(&unit, &with_program(self.unit, self.account.name, &self.program), context)?;
         // After several consecutive failures, systemd refuses to start the unit again.
         let _ = query("systemctl", &["reset-failed", &unit]);
         // Some versions of systemd don't report a failed start for `enable --now`.
@@ -211,11 +210,11 @@ impl<'a> Service<'a> {
     }
 
     /// Configures logrotate for the log file. The service never reopens it, hence `copytruncate`.
-    fn ensure_log_rotation(&self, report: &Report) -> Result<(), CliError> {
+    fn ensure_log_rotation(&self, context: &Context) -> Result<(), CliError> {
         let log = self.log_location();
-        warn_without_logrotate(&log, report);
+        warn_without_logrotate(&log, context);
         let path = Path::new(LOGROTATE_DIRECTORY).join(format!("{}-setup", self.name));
-        files::ensure(&path, files::PUBLIC, report, || {
+        files::ensure(&path, files::PUBLIC, context, || {
             let rules = "su root root\nsize 10M\nrotate 5\ncopytruncate\ncompress\nmissingok";
             Ok(format!("{log} {{\n    {}\n}}\n", rules.replace('\n', "\n    ")))
         })
@@ -264,9 +263,9 @@ impl<'a> Service<'a> {
     }
 }
 
-pub(super) fn warn_without_logrotate(log: &str, report: &Report) {
+pub(super) fn warn_without_logrotate(log: &str, context: &Context) {
     if query("logrotate", &["--version"]).is_none() {
-        report.warn(format_args!("{log} grows without limit until logrotate is installed"));
+        context.warn(format_args!("{log} grows without limit until logrotate is installed"));
     }
 }
 

@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
+use super::context::Context;
 use super::files;
 use super::program::{RETRY_ADVICE, command, query, run};
-use super::report::Report;
 use crate::error::CliError;
 
 /// Writes the unit file `name`, unless systemd has one, such as a package's.
-pub(super) fn install(name: &str, text: &str, report: &Report) -> Result<(), CliError> {
+pub(super) fn install(name: &str, text: &str, context: &Context) -> Result<(), CliError> {
     // systemd loads only instances of a template.
     let unit = name.replace("@.", "@setup.");
     let state = query("systemctl", &["show", "--property=LoadState", &unit]);
@@ -20,20 +20,20 @@ pub(super) fn install(name: &str, text: &str, report: &Report) -> Result<(), Cli
         (Some((template, _)), Some((_, kind))) => format!("{template}@.{kind}"),
         _ => name.to_owned(),
     };
-    files::ensure(&Path::new("/etc/systemd/system").join(file), files::PUBLIC, report, || Ok(text))
+    files::ensure(&Path::new("/etc/systemd/system").join(file), files::PUBLIC, context, || Ok(text))
 }
 
 /// Makes the unit start at boot.
-pub(super) fn enable(name: &str, report: &Report) -> Result<(), CliError> {
+pub(super) fn enable(name: &str, context: &Context) -> Result<(), CliError> {
     if query("systemctl", &["is-enabled", name]).is_none() {
         run(command("systemctl").args(["enable", name]), RETRY_ADVICE)?;
-        report.created(format_args!("autostart entry for {name}"));
+        context.created(format_args!("autostart entry for {name}"));
     }
     Ok(())
 }
 
 /// Enables the unit, and starts it unless it is active.
-pub(super) fn enable_now(name: &str, report: &Report) -> Result<(), CliError> {
-    enable(name, report)?;
+pub(super) fn enable_now(name: &str, context: &Context) -> Result<(), CliError> {
+    enable(name, context)?;
     run(command("systemctl").args(["start", name]), RETRY_ADVICE).map(drop)
 }

@@ -1,18 +1,17 @@
 //! `hsm setup --unseal`: keeps the unseal secret off the disk. See `docs/auto-unseal.md`.
 
 use std::path::Path;
-use std::time::Duration;
 
 use clap::ValueEnum;
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, sockets_in};
 use keycore_wire::{ClusterId, ClusterState, NewUnseal, Secret, UnsealMethod};
 
+use super::context::Context;
 use super::files;
 use super::link::{Link, messages};
 use super::program::{RETRY_ADVICE, command, output_with_input, run, systemd_version};
 use super::recovery::Recovery;
-use super::report::Report;
 use crate::error::CliError;
 
 /// The unseal secret, encrypted by `systemd-creds`.
@@ -73,9 +72,9 @@ pub(super) fn has_tpm_credential() -> bool {
 }
 
 /// Warns if the answers ask for the TPM, although existing engines don't use it.
-pub(super) fn warn_without_tpm(report: &Report) {
+pub(super) fn warn_without_tpm(context: &Context) {
     if !has_tpm_credential() {
-        report.warn(
+        context.warn(
             "the answers have unseal = \"tpm\", but these engines were made without the TPM: to \
              convert them, see \"Encrypt the secret again\" in docs/auto-unseal.md",
         );
@@ -91,29 +90,29 @@ pub(super) fn has_tpm_drop_in() -> bool {
 /// the engines.
 pub(super) fn ensure_tpm_credential(
     recovery_dir: Option<&Path>,
-    report: &Report,
+    context: &Context,
 ) -> Result<(), CliError> {
-    files::ensure(Path::new(CREDENTIAL), files::PRIVATE, report, || {
+    files::ensure(Path::new(CREDENTIAL), files::PRIVATE, context, || {
         let recovery = Recovery::reserve(recovery_dir, &[SECRET_FILE])?;
         let secret = files::random_secret()?;
         let credential = encrypt_with_tpm(secret.as_bytes())?;
         let purpose = "You need this unseal secret if the TPM is replaced or cleared";
-        recovery.deliver(&[secret.trim_end().as_bytes()], purpose, report)?;
+        recovery.deliver(&[secret.trim_end().as_bytes()], purpose, context)?;
         Ok(credential)
     })?;
-    ensure_tpm_drop_in(report)
+    ensure_tpm_drop_in(context)
 }
 
 /// Like [`ensure_tpm_credential`], with the secret of an existing cluster.
-pub(super) fn install_tpm_credential(secret: &Secret, report: &Report) -> Result<(), CliError> {
+pub(super) fn install_tpm_credential(secret: &Secret, context: &Context) -> Result<(), CliError> {
     let encrypt = || encrypt_with_tpm(secret.expose());
-    files::ensure(Path::new(CREDENTIAL), files::PRIVATE, report, encrypt)?;
-    ensure_tpm_drop_in(report)
+    files::ensure(Path::new(CREDENTIAL), files::PRIVATE, context, encrypt)?;
+    ensure_tpm_drop_in(context)
 }
 
 /// Has systemd pass the credential to the engines.
-pub(super) fn ensure_tpm_drop_in(report: &Report) -> Result<(), CliError> {
-    files::ensure(Path::new(DROP_IN), files::PUBLIC, report, || {
+pub(super) fn ensure_tpm_drop_in(context: &Context) -> Result<(), CliError> {
+    files::ensure(Path::new(DROP_IN), files::PUBLIC, context, || {
         // Older versions of systemd apply `PrivateDevices=` to their own access to the TPM. The
         // engines still don't see the device.
         Ok(format!(
@@ -154,7 +153,7 @@ fn systemd_creds(
 pub(super) fn initialize(
     link: &Link,
     recovery_dir: Option<&Path>,
-    report: &Report,
+    context: &Context,
     create: impl FnOnce(UnsealMethod) -> Result<NewUnseal, CliError>,
 ) -> Result<(), CliError> {
     // The shares can't be requested again, so try everything that may fail beforehand.
@@ -171,10 +170,10 @@ pub(super) fn initialize(
     let shares: Vec<_> = for_custodians.iter().map(Secret::expose).collect();
     let purpose =
         "Give each share to another person: any two unseal the engines without the device";
-    recovery.deliver(&shares, purpose, report)?;
+    recovery.deliver(&shares, purpose, context)?;
     // Last, because later runs conclude from this file that the custodians have their shares.
     link.save_unseal_file(&link.wrap_unseal(cluster, None, for_device)?)?;
-    report.created(link.unseal_file().display());
+    context.created(link.unseal_file().display());
     Ok(())
 }
 
@@ -182,14 +181,14 @@ pub(super) fn initialize(
 pub(super) fn await_unsealed(
     links: &[Link],
     sockets: &Path,
-    timeout: Duration,
+    context: &Context,
 ) -> Result<(), CliError> {
     let Some(link) = links.iter().find(|link| files::exists(&link.unseal_file())) else {
         return links.first().map_or(Ok(()), |link| Err(not_wrapped(link)));
     };
-    link.service().wait_until(timeout, || {
+    link.service().wait_until(context.timeout, || {
         for socket in sockets_in(sockets).unwrap_or_default() {
-            let engine = Client::connect(&[Endpoint::Unix(socket.clone())], timeout);
+            let engine = Client::connect(&[Endpoint::Unix(socket.clone())], context.timeout);
             if engine.is_ok_and(|engine| engine.hello().state == ClusterState::Sealed) {
                 return Err(format!(
                     "{} is still sealed; without the device, custodians can run hsm cluster unseal",

@@ -8,9 +8,9 @@ use keycore_wire::UserName;
 use serde::Deserialize;
 use toml::{Table, Value};
 
+use super::context::Context;
 use super::program::{command, has_systemd, query, run};
 use super::proxy::STATE_DIRECTORY;
-use super::report::Report;
 use super::trust::Kind;
 use super::{files, units};
 use crate::account::Account;
@@ -99,7 +99,7 @@ impl WebServer {
         host: &DnsName,
         user: &UserName,
         engine: &Account,
-        report: &Report,
+        context: &Context,
     ) -> Result<Output, CliError> {
         // An existing configuration may serve the host from another file.
         let source = format!("{STATE_DIRECTORY}/acme/{host}.pem");
@@ -113,13 +113,13 @@ impl WebServer {
         }
         let unit = self.unit;
         let ensure = |path: &str, text: &str| {
-            files::ensure(path.as_ref(), files::PUBLIC, report, || Ok(text))
+            files::ensure(path.as_ref(), files::PUBLIC, context, || Ok(text))
         };
         let drop_in = |unit: &str, name: &str, text: &str| {
             ensure(&format!("/etc/systemd/system/{unit}.service.d/hsm-{name}.conf"), text)
         };
-        self.account.join_group(engine.gid, report)?;
-        files::ensure(PASSWORD_FILE.as_ref(), files::PRIVATE, report, files::random_secret)?;
+        self.account.join_group(engine.gid, context)?;
+        files::ensure(PASSWORD_FILE.as_ref(), files::PRIVATE, context, files::random_secret)?;
         ensure(LIBRARY_SETTINGS, &self.slot)?;
         let advice = format!(
             "if {user} has a password, write it to {PASSWORD_FILE}. Otherwise run hsm --user ADMIN \
@@ -146,7 +146,7 @@ impl WebServer {
         let reload = format!("[Service]\nExecStart=systemctl try-reload-or-restart {unit}\n");
         drop_in(&instance, unit, &reload)?;
         for (suffix, text) in [("service", SERVICE_UNIT), ("path", PATH_UNIT)] {
-            units::install(&format!("hsm-certificate@.{suffix}"), text, report)?;
+            units::install(&format!("hsm-certificate@.{suffix}"), text, context)?;
         }
         let advice = format!("see journalctl -u {instance} -u {unit}, and run this command again");
         run(command("systemctl").arg("daemon-reload"), &advice)?;
@@ -158,7 +158,7 @@ impl WebServer {
             "installed /etc/hsm/certificates/{host}.pem: give it to {unit} as certificate and as \
              key, and restart {unit}; see docs/keep-web-server.md"
         );
-        Ok(report.finish_with(text, None))
+        Ok(context.finish_with(text, None))
     }
 }
 

@@ -46,7 +46,7 @@ impl KeyCluster<'_> {
             Standing::Joining => {
                 return Err(not_a_key_machine("hsm setup --join has not completed"));
             }
-            Standing::Shared => Etcd::open(self.timeout(), self.report)?,
+            Standing::Shared => Etcd::open(self.context)?,
         };
         if !etcd.has_majority() {
             return Err(CliError::setup(
@@ -64,7 +64,7 @@ impl KeyCluster<'_> {
                 format!("to replace it, first run hsm setup --remove-machine {address}"),
             ));
         }
-        store::await_contact(self.timeout())?;
+        store::await_contact(self.context)?;
 
         let secrecy = match unseal {
             Unseal::File(_) => "yields every key",
@@ -84,7 +84,7 @@ impl KeyCluster<'_> {
             return Ok(Output::empty().note(advice));
         }
         let out = std::path::absolute(out).map_err(files::unwritable(out))?;
-        files::ensure(&out, files::PRIVATE, self.report, text)?;
+        files::ensure(&out, files::PRIVATE, self.context, text)?;
         Ok(self.finish(&advice, &members))
     }
 
@@ -96,7 +96,7 @@ impl KeyCluster<'_> {
                 "add the machine by hand, as in docs/machines.md and docs/devices.md",
             ));
         }
-        let mut client = engines::connect(local.settings.sockets(), self.timeout())?;
+        let mut client = engines::connect(local.settings.sockets(), self.context.timeout)?;
         let status = client.call(&ClusterInfo)?;
         if status.state == ClusterState::Sealed {
             let advice = "run hsm cluster unseal, then this command again";
@@ -112,18 +112,15 @@ impl KeyCluster<'_> {
     fn share_store(&self, local: &LocalMachine) -> Result<Etcd<'_>, CliError> {
         StoreLink::find_program()?;
         etcd::check_machine(&local.address)?;
-        let etcd = if etcd::has_data() {
-            Etcd::open(self.timeout(), self.report)?
-        } else {
-            self.first_member(local)?
-        };
+        let etcd =
+            if etcd::has_data() { Etcd::open(self.context)? } else { self.first_member(local)? };
         etcd.found(&local.address)?;
-        let link = StoreLink::prepare(&local.engine_account, self.timeout(), self.report)?;
+        let link = StoreLink::prepare(&local.engine_account, self.context)?;
         link.configure_engines(local)?;
         store::reload_engines(&local.settings)?;
         link.start(&etcd.credentials, &[&etcd::loopback()])?;
         link.share("publish")?;
-        self.report.created("the shared store");
+        self.context.created("the shared store");
         Ok(etcd)
     }
 
@@ -132,14 +129,14 @@ impl KeyCluster<'_> {
     fn first_member(&self, local: &LocalMachine) -> Result<Etcd<'_>, CliError> {
         let anchor = &self.anchor(local);
         let ca = authority::ensure(anchor, etcd::installed_ca())?;
-        if let Ok(etcd) = Etcd::open(self.timeout(), self.report) {
+        if let Ok(etcd) = Etcd::open(self.context) {
             let names = etcd.credentials.certificate.summary()?.names;
             let is_own = names.iter().any(|name| name == local.address.host());
             if is_own && etcd.credentials.ca.der() == ca.der() {
                 return Ok(etcd);
             }
         }
-        Etcd::install(&authority::issue(anchor, ca, &local.address)?, self.timeout(), self.report)
+        Etcd::install(&authority::issue(anchor, ca, &local.address)?, self.context)
     }
 }
 

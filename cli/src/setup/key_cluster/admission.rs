@@ -3,16 +3,14 @@
 //! It is first added as a learner, which does not count for a majority. So a member that fails to
 //! start can't stop the cluster.
 
-use std::time::Duration;
-
 use super::etcd::{self, Etcd, Version, etcdctl};
 use super::members::{self, Member, Members, PEER_PORT};
 use super::probe::{CLOCK_ADVICE, Probe};
 use super::retry;
 use crate::error::CliError;
+use crate::setup::context::Context;
 use crate::setup::key_answers::Address;
 use crate::setup::ports;
-use crate::setup::report::Report;
 
 /// Beyond this difference, the engines refuse timed operations.
 const MAX_CLOCK_SKEW: time::Duration = time::Duration::seconds(30);
@@ -22,8 +20,7 @@ pub(super) struct Admission<'a> {
     /// The member that receives the requests.
     contact: Address,
     probe: Probe,
-    timeout: Duration,
-    report: &'a Report,
+    context: &'a Context,
 }
 
 impl<'a> Admission<'a> {
@@ -33,15 +30,14 @@ impl<'a> Admission<'a> {
         own: &'a Address,
         others: &[Address],
         probe: Probe,
-        timeout: Duration,
-        report: &'a Report,
+        context: &'a Context,
     ) -> Result<(Self, Members), CliError> {
         let mut failure = None;
         for address in others {
             match probe.members(address) {
                 Ok(members) => {
                     let contact = address.clone();
-                    return Ok((Self { own, contact, probe, timeout, report }, members));
+                    return Ok((Self { own, contact, probe, context }, members));
                 }
                 // The client port ignores this machine's address, so its error is more specific.
                 Err(error) if failure.is_none() => {
@@ -92,12 +88,12 @@ impl<'a> Admission<'a> {
     pub(super) fn complete(&self, etcd: &Etcd<'_>) -> Result<(), CliError> {
         let Err(error) = self.add_and_promote(etcd) else { return Ok(()) };
         // A promotion may have succeeded without a response, so the member runs until it is out.
-        match retry(self.timeout, || self.remove()) {
+        match retry(self.context.timeout, || self.remove()) {
             Ok(()) => {
                 etcd.discard()?;
-                self.report.note("this machine is not a member, and the cluster is unchanged");
+                self.context.note("this machine is not a member, and the cluster is unchanged");
             }
-            Err(failure) => self.report.warn(format_args!(
+            Err(failure) => self.context.warn(format_args!(
                 "this machine may still be a member ({failure}). If you give up, run hsm setup \
                  --remove-machine {} on a key machine",
                 self.own
@@ -109,17 +105,17 @@ impl<'a> Admission<'a> {
     fn add_and_promote(&self, etcd: &Etcd<'_>) -> Result<(), CliError> {
         // A member that has lost its data must not return under its old identity.
         if self.members()?.find(self.own).is_some_and(Member::has_started) && !etcd::has_data() {
-            retry(self.timeout, || self.remove())?;
+            retry(self.context.timeout, || self.remove())?;
         }
         if self.members()?.find(self.own).is_none() {
             etcd.discard()?;
             // etcd refuses until all members have been connected for five seconds.
-            retry(self.timeout, || self.add())?;
-            self.report.created(format_args!("etcd member {}, without a vote", self.own));
+            retry(self.context.timeout, || self.add())?;
+            self.context.created(format_args!("etcd member {}, without a vote", self.own));
         }
         etcd.join(self.own, &self.members()?)?;
-        etcd.service().wait_until(self.timeout, || self.promote())?;
-        self.report.created(format_args!("vote of {}", self.own));
+        etcd.service().wait_until(self.context.timeout, || self.promote())?;
+        self.context.created(format_args!("vote of {}", self.own));
         Ok(())
     }
 

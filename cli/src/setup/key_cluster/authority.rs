@@ -30,7 +30,7 @@ pub(super) fn ensure(
     anchor.as_user(|engine| {
         let session = engine.direct()?;
         let key =
-            ensure_key_of(KeyAlgorithm::P384, session, LABEL, Attributes::SIGN, anchor.report)?;
+            ensure_key_of(KeyAlgorithm::P384, session, LABEL, Attributes::SIGN, anchor.context)?;
         if let Some(ca) = existing.filter(|ca| ca.require_key(&key).is_ok()) {
             return Ok(ca);
         }
@@ -38,7 +38,7 @@ pub(super) fn ensure(
         let profile = CaProfile::new(name.map_err(hsm_certs::Error::from)?, valid_for(DAYS)?);
         let ca = root_ca(&key, &CaProfile { path_length: Some(0), ..profile })?;
         if let Some(warning) = cert::guard_own_key(session, &ca) {
-            anchor.report.warn(warning);
+            anchor.context.warn(warning);
         }
         Ok(ca)
     })

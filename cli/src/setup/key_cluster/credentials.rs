@@ -9,8 +9,8 @@ use crate::account::Account;
 use crate::error::CliError;
 use crate::file;
 use crate::setup::certificate::read_chain;
+use crate::setup::context::Context;
 use crate::setup::files;
-use crate::setup::report::Report;
 use crate::setup::trust::{Kind, Owners};
 
 pub(super) const CA: &str = "ca.crt";
@@ -45,13 +45,13 @@ impl Credentials {
         &self,
         directory: &Path,
         owner: &Account,
-        report: &Report,
+        context: &Context,
     ) -> Result<(), CliError> {
         Owners::operators().check(directory, Kind::Directory)?;
         let certificate = directory.join(CERTIFICATE);
         let key = directory.join(KEY);
         if Self::read(directory, owner).is_ok_and(|installed| installed == *self) {
-            report.kept(certificate.display());
+            context.kept(certificate.display());
             return owner.chown_from_root(&key, Kind::Secret);
         }
         // The certificate is the last file, so it never has another one's key beside it.
@@ -62,7 +62,7 @@ impl Credentials {
         files::replace(&key, self.key.as_bytes(), files::PRIVATE)?;
         owner.chown_from_root(&key, Kind::Secret)?;
         files::replace(&certificate, self.certificate.pem().as_bytes(), files::PUBLIC)?;
-        report.created(format_args!("{}, with its key and CA", certificate.display()));
+        context.created(format_args!("{}, with its key and CA", certificate.display()));
         Ok(())
     }
 }

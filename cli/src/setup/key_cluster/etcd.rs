@@ -14,9 +14,9 @@ use super::retry;
 use crate::account::Account;
 use crate::error::CliError;
 use crate::setup::certificate::{read_chain, sha256};
+use crate::setup::context::Context;
 use crate::setup::key_answers::{Address, SAVED_KEY_ANSWERS};
 use crate::setup::program::{RETRY_ADVICE, command, query, run};
-use crate::setup::report::Report;
 use crate::setup::service::{Service, is_active};
 use crate::setup::{files, ports};
 
@@ -43,15 +43,14 @@ pub(super) struct Etcd<'a> {
     /// The address at which setup reaches this member.
     endpoint: Address,
     pub(super) probe: Probe,
-    timeout: Duration,
-    report: &'a Report,
+    context: &'a Context,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Version([u32; 3]);
 
 impl<'a> Etcd<'a> {
-    pub(super) fn open(timeout: Duration, report: &'a Report) -> Result<Self, CliError> {
+    pub(super) fn open(context: &'a Context) -> Result<Self, CliError> {
         let advice = "restore it, or replace this machine as in docs/key-machine.md";
         let broken = |problem: String| CliError::setup(CliError::READ, problem, advice);
         let account =
@@ -59,16 +58,15 @@ impl<'a> Etcd<'a> {
         let credentials = Credentials::read(DIRECTORY.as_ref(), &account)?;
         let probe = Probe::new(&credentials)
             .ok_or_else(|| broken(format!("the key in {DIRECTORY} is damaged")))?;
-        Ok(Self { account, credentials, endpoint: loopback(), probe, timeout, report })
+        Ok(Self { account, credentials, endpoint: loopback(), probe, context })
     }
 
     pub(super) fn install(
         credentials: &Credentials,
-        timeout: Duration,
-        report: &'a Report,
+        context: &'a Context,
     ) -> Result<Self, CliError> {
-        credentials.install(DIRECTORY.as_ref(), &Account::ensure(NAME, None, report)?, report)?;
-        Self::open(timeout, report)
+        credentials.install(DIRECTORY.as_ref(), &Account::ensure(NAME, None, context)?, context)?;
+        Self::open(context)
     }
 
     /// Replaces the loopback address, for a certificate that does not name it.
@@ -82,7 +80,7 @@ impl<'a> Etcd<'a> {
             self.configure(address, &[address], "new")?;
         }
         self.start()?;
-        self.service().wait_until(self.timeout, || self.read())?;
+        self.service().wait_until(self.context.timeout, || self.read())?;
         // A member that has lost its data must not start another cluster.
         self.configure(address, &[address], "existing")
     }
@@ -98,7 +96,7 @@ impl<'a> Etcd<'a> {
     pub(super) fn start(&self) -> Result<Members, CliError> {
         // An interrupted --force may have left it, and its operator's word may be outdated.
         remove_if_present(ONCE, std::fs::remove_file)?;
-        self.service().ensure(false, self.timeout, self.report, || self.members())
+        self.service().ensure(false, self.context, || self.members())
     }
 
     /// Restarts the member as the only one of its cluster, with the data that it has.
@@ -108,7 +106,7 @@ impl<'a> Etcd<'a> {
         let started = systemctl(&["start"]);
         remove_if_present(ONCE, std::fs::remove_file)?;
         started?;
-        self.service().wait_until(self.timeout, || self.read())
+        self.service().wait_until(self.context.timeout, || self.read())
     }
 
     /// Stops a member that is not part of a cluster, and deletes its data.

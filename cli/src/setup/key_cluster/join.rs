@@ -40,8 +40,7 @@ impl KeyCluster<'_> {
         path: &Path,
         file: &MachineFile,
     ) -> Result<Output, CliError> {
-        let timeout = self.timeout();
-        let report = self.report;
+        let context = self.context;
 
         // Find mistakes before creating anything.
         require_systemd()?;
@@ -52,7 +51,7 @@ impl KeyCluster<'_> {
         let version = etcd::check_machine(&file.address)?;
         let probe = Probe::new(&file.credentials).ok_or_else(|| damaged(path, "its key"))?;
         let (admission, members) =
-            Admission::contact(&file.address, &file.members, probe, timeout, report)?;
+            Admission::contact(&file.address, &file.members, probe, context)?;
         let is_voter = check_membership(file, &members, &settings)?;
         if !is_voter {
             admission.check(&members, version)?;
@@ -63,20 +62,20 @@ impl KeyCluster<'_> {
 
         // The engines start first, so that a machine on which they can't never gets a vote.
         let etcd = if is_voter {
-            Etcd::open(timeout, report)?
+            Etcd::open(context)?
         } else {
-            Etcd::install(&file.credentials, timeout, report)?
+            Etcd::install(&file.credentials, context)?
         };
-        let engine_account = Account::ensure("hsm-engine", None, report)?;
-        let link = StoreLink::prepare(&engine_account, timeout, report)?;
+        let engine_account = Account::ensure("hsm-engine", None, context)?;
+        let link = StoreLink::prepare(&engine_account, context)?;
         self.install_files(file, secret)?;
         let address = file.address.clone();
         let local = &LocalMachine { address, settings: Settings::read()?, engine_account };
         link.configure_engines(local)?;
-        local.settings.prepare_backups(&local.engine_account, report);
+        local.settings.prepare_backups(&local.engine_account, context);
         let service = Service::engine(engine_program, &local.engine_account);
-        engines::start(&service, &REQUIREMENTS, timeout, report)?;
-        key_machine::await_listeners(&service, &local.settings, timeout)?;
+        engines::start(&service, &REQUIREMENTS, context)?;
+        key_machine::await_listeners(&service, &local.settings, context)?;
 
         if is_voter {
             etcd.start()?;
@@ -85,13 +84,13 @@ impl KeyCluster<'_> {
         }
         let completed = || {
             link.start(&etcd.credentials, &[&etcd::loopback()])?;
-            report.note(link.share("join")?);
+            context.note(link.share("join")?);
             self.await_unsealed(local, &service)?;
-            store::await_contact(timeout)?;
+            store::await_contact(context)?;
             self.ensure_anchor_login(local, password)
         };
         completed().inspect_err(|_| {
-            report.warn(format_args!(
+            context.warn(format_args!(
                 "this machine has a vote, but has not finished joining. Complete this command, or \
                  run hsm setup --remove-machine {} on another key machine before you switch this \
                  one off",
@@ -99,7 +98,7 @@ impl KeyCluster<'_> {
             ));
         })?;
         if !files::is_inherited_descriptor(path) {
-            report.warn(format_args!("delete {} here and where it was written", path.display()));
+            context.warn(format_args!("delete {} here and where it was written", path.display()));
         }
         Ok(self.finish(&format!("{} has joined, and signs", file.address), &etcd.members()?))
     }
@@ -117,16 +116,16 @@ impl KeyCluster<'_> {
 
     /// Writes the files that every key machine has.
     fn install_files(&self, file: &MachineFile, secret: Option<Secret>) -> Result<(), CliError> {
-        let report = self.report;
-        KeyAnswers::save(&file.address, &file.admin, report)?;
-        files::ensure(anchor::FILE.as_ref(), files::PUBLIC, report, || {
+        let context = self.context;
+        KeyAnswers::save(&file.address, &file.admin, context)?;
+        files::ensure(anchor::FILE.as_ref(), files::PUBLIC, context, || {
             Ok(file.trust_anchor.pem())
         })?;
         if let Some(password) = &file.proxy_password {
             let path = key_machine::PASSWORD_FILE.as_ref();
-            files::ensure(path, files::PRIVATE, report, || Ok(password.expose()))?;
+            files::ensure(path, files::PRIVATE, context, || Ok(password.expose()))?;
         }
-        files::ensure(ENGINE_CONFIGURATION.as_ref(), files::PUBLIC, report, || {
+        files::ensure(ENGINE_CONFIGURATION.as_ref(), files::PUBLIC, context, || {
             let mut text = String::new();
             if matches!(file.unseal, Unseal::Custodians) {
                 text += "unseal = \"custodians\"\n";
@@ -139,18 +138,18 @@ impl KeyCluster<'_> {
         let settings = Settings::read()?;
         match (&file.unseal, secret, settings.secret_file()) {
             (Unseal::File(_), Some(secret), Some(path)) => {
-                files::ensure(path, files::PRIVATE, report, || Ok(secret.expose()))
+                files::ensure(path, files::PRIVATE, context, || Ok(secret.expose()))
             }
-            (Unseal::Tpm, Some(secret), _) => unseal::install_tpm_credential(&secret, report),
-            _ if unseal::has_tpm_credential() => unseal::ensure_tpm_drop_in(report),
+            (Unseal::Tpm, Some(secret), _) => unseal::install_tpm_credential(&secret, context),
+            _ if unseal::has_tpm_credential() => unseal::ensure_tpm_drop_in(context),
             _ => Ok(()),
         }
     }
 
     fn await_unsealed(&self, local: &LocalMachine, service: &Service<'_>) -> Result<(), CliError> {
         let has_custodians = local.settings.has_custodians();
-        let state = service.wait_until(self.timeout(), || {
-            let client = engines::connect(local.settings.sockets(), self.timeout());
+        let state = service.wait_until(self.context.timeout, || {
+            let client = engines::connect(local.settings.sockets(), self.context.timeout);
             match client.map_err(|error| error.to_string())?.hello().state {
                 ClusterState::Sealed if has_custodians => Ok(ClusterState::Sealed),
                 ClusterState::Active => Ok(ClusterState::Active),
@@ -174,7 +173,7 @@ impl KeyCluster<'_> {
         password: Option<Secret>,
     ) -> Result<(), CliError> {
         let anchor = self.anchor(local);
-        let outcome = retry(self.timeout(), || match authority::test_signature(&anchor) {
+        let outcome = retry(self.context.timeout, || match authority::test_signature(&anchor) {
             Err(error) if !error.is_refusal(RefusalCode::BadCredentials) => Err(error),
             outcome => Ok(outcome.is_ok()),
         });
@@ -194,7 +193,7 @@ impl KeyCluster<'_> {
             let problem = format!("an admin must let this machine use the trust anchor: {error}");
             CliError::setup(error.exit_code(), problem, advice)
         })?;
-        retry(self.timeout(), || authority::test_signature(&anchor))
+        retry(self.context.timeout, || authority::test_signature(&anchor))
     }
 }
 

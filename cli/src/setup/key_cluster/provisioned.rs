@@ -46,15 +46,13 @@ impl KeyCluster<'_> {
         member: &ProvisionedMember,
     ) -> Result<Output, CliError> {
         let ProvisionedMember { address, peers, certificates, is_first } = member;
-        let timeout = self.timeout();
-        let report = self.report;
+        let context = self.context;
         require_systemd()?;
         let version = etcd::check_machine(address)?;
-        let link =
-            StoreLink::prepare(&Account::ensure("hsm-engine", None, report)?, timeout, report)?;
-        let account = Account::ensure(etcd::NAME, None, report)?;
+        let link = StoreLink::prepare(&Account::ensure("hsm-engine", None, context)?, context)?;
+        let account = Account::ensure(etcd::NAME, None, context)?;
         let credentials = Credentials::read(certificates, &account)?;
-        let etcd = Etcd::install(&credentials, timeout, report)?.with_endpoint(address.clone());
+        let etcd = Etcd::install(&credentials, context)?.with_endpoint(address.clone());
         if *is_first {
             etcd.found(address)?;
         } else {
@@ -64,9 +62,9 @@ impl KeyCluster<'_> {
         let endpoints: Vec<_> = std::iter::once(address).chain(peers).collect();
         link.start(&credentials, &endpoints)?;
         if !is_first && store::standing(&Settings::read()?)? != Standing::Shared {
-            report.note(link.share("join")?);
+            context.note(link.share("join")?);
         }
-        Ok(report.finish_with(format!("{address} is an etcd member"), None))
+        Ok(context.finish_with(format!("{address} is an etcd member"), None))
     }
 
     /// Never starts a new cluster: the other machines may only be unreachable.
@@ -83,7 +81,7 @@ impl KeyCluster<'_> {
             return Ok(());
         }
         let (admission, members) =
-            Admission::contact(address, peers, etcd.probe.clone(), self.timeout(), self.report)?;
+            Admission::contact(address, peers, etcd.probe.clone(), self.context)?;
         // A member that has just started may not have applied its promotion yet.
         if etcd::has_data() && has_vote(&members) {
             return Ok(());

@@ -40,7 +40,7 @@ impl KeyCluster<'_> {
         if !etcd::has_data() {
             return Err(no_such_machine(address, &local.address.to_string()));
         }
-        let etcd = &Etcd::open(self.timeout(), self.report)?;
+        let etcd = &Etcd::open(self.context)?;
         etcd.start()?;
         let has_majority = etcd.has_majority();
         // Only now, because a member that has just started lists past members while it recovers.
@@ -65,7 +65,7 @@ impl KeyCluster<'_> {
         self.forget(local, &removed)?;
 
         let names = removed.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
-        self.report.warn(format_args!(
+        self.context.warn(format_args!(
             "switch off {names}, or keep it off: it has a copy of the keys, and signs for up to {} \
              days without learning of changes. Erase it as in docs/key-machine.md, which also says \
              what to replace if its disk may have been stolen",
@@ -116,7 +116,7 @@ impl KeyCluster<'_> {
             ))?;
         }
         etcd.force_new_cluster()?;
-        self.report.created(format_args!("etcd cluster without {names}"));
+        self.context.created(format_args!("etcd cluster without {names}"));
         Ok(())
     }
 
@@ -124,12 +124,12 @@ impl KeyCluster<'_> {
         let attempt = || match etcd.members()?.find(address) {
             Some(member) => {
                 etcdctl(&etcd::loopback(), &["member", "remove", &member.id()])?;
-                self.report.created(format_args!("removal of etcd member {address}"));
+                self.context.created(format_args!("removal of etcd member {address}"));
                 Ok(())
             }
             None => Ok(()),
         };
-        retry(self.timeout(), attempt).map_err(|error: CliError| {
+        retry(self.context.timeout, attempt).map_err(|error: CliError| {
             let advice = "etcd refuses if the machines that remain would have no majority. Start \
                           or remove those that are off, then run this command again";
             CliError::setup(CliError::TEMPORARY, error.to_string(), advice)
@@ -138,7 +138,7 @@ impl KeyCluster<'_> {
 
     /// Removes the machines' entries, uids and audit anchors from the store.
     fn forget(&self, local: &LocalMachine, removed: &[&Address]) -> Result<(), CliError> {
-        store::await_contact(self.timeout())?;
+        store::await_contact(self.context)?;
         for entry in self.entries(local, removed)? {
             let machine = entry.machine;
             self.as_admin(local, None, |_, admin| {
@@ -148,7 +148,7 @@ impl KeyCluster<'_> {
                     Ok(all) if all.iter().all(has_been_silent) => Ok(()),
                     _ => Err(()),
                 };
-                let _ = retry(SILENCE + self.timeout(), is_silent);
+                let _ = retry(SILENCE + self.context.timeout, is_silent);
                 Ok(forget().map(drop)?)
             })
             .map_err(|error| {
@@ -163,7 +163,7 @@ impl KeyCluster<'_> {
                 );
                 CliError::setup(error.exit_code(), problem, advice)
             })?;
-            self.report.note(format_args!("forgot {}", machines::describe(&entry)));
+            self.context.note(format_args!("forgot {}", machines::describe(&entry)));
         }
         Ok(())
     }

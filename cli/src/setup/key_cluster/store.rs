@@ -1,7 +1,6 @@
 //! Connects this machine's engines to its etcd member, through `hsm-store-link`.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use serde::Deserialize;
 
@@ -10,11 +9,11 @@ use super::members::{self, CLIENT_PORT};
 use super::{LocalMachine, etcd};
 use crate::account::Account;
 use crate::error::CliError;
+use crate::setup::context::Context;
 use crate::setup::engines::Settings;
 use crate::setup::files;
 use crate::setup::key_answers::Address;
 use crate::setup::program::{self, RETRY_ADVICE, command, run};
-use crate::setup::report::Report;
 use crate::setup::service::{ENGINE_CONFIGURATION, Service};
 
 /// With the default of an hour, the loss of either of two machines would soon stop the other.
@@ -30,8 +29,7 @@ const CONFIGURATION: &str = "/etc/hsm-store-link/link.toml";
 pub(super) struct StoreLink<'a> {
     program: PathBuf,
     account: Account,
-    timeout: Duration,
-    report: &'a Report,
+    context: &'a Context,
 }
 
 /// The output of `hsm-engine store status --json`.
@@ -59,19 +57,18 @@ impl<'a> StoreLink<'a> {
     /// Creates the link's user, if it is missing.
     pub(super) fn prepare(
         engine_account: &Account,
-        timeout: Duration,
-        report: &'a Report,
+        context: &'a Context,
     ) -> Result<Self, CliError> {
         let program = Self::find_program()?;
-        let account = Account::ensure(LINK, Some(engine_account), report)?;
-        Ok(Self { program, account, timeout, report })
+        let account = Account::ensure(LINK, Some(engine_account), context)?;
+        Ok(Self { program, account, context })
     }
 
     /// Adds `[cluster]` to the engines' configuration, unless it has that table.
     pub(super) fn configure_engines(&self, local: &LocalMachine) -> Result<(), CliError> {
         let what = format!("[cluster] in {ENGINE_CONFIGURATION}");
         if local.settings.has_cluster_table() {
-            self.report.kept(what);
+            self.context.kept(what);
             return Ok(());
         }
         let ports = local.settings.listen_tcp.iter().map(std::net::SocketAddr::port);
@@ -87,7 +84,7 @@ impl<'a> StoreLink<'a> {
         );
         let path = Path::new(ENGINE_CONFIGURATION);
         crate::file::write_through_links(path, text.as_bytes(), files::PUBLIC, true)?;
-        self.report.created(what);
+        self.context.created(what);
         Ok(())
     }
 
@@ -99,8 +96,8 @@ impl<'a> StoreLink<'a> {
         endpoints: &[&Address],
     ) -> Result<(), CliError> {
         let urls: Vec<_> = endpoints.iter().map(|it| members::url(it, CLIENT_PORT)).collect();
-        credentials.install(DIRECTORY.as_ref(), &self.account, self.report)?;
-        files::ensure(CONFIGURATION.as_ref(), files::PUBLIC, self.report, || {
+        credentials.install(DIRECTORY.as_ref(), &self.account, self.context)?;
+        files::ensure(CONFIGURATION.as_ref(), files::PUBLIC, self.context, || {
             Ok(format!(
                 "{}[etcd]\nendpoints = {}\nca = \"{DIRECTORY}/{CA}\"\n\
                  certificate = \"{DIRECTORY}/{CERTIFICATE}\"\nkey = \"{DIRECTORY}/{KEY}\"\n",
@@ -109,14 +106,14 @@ impl<'a> StoreLink<'a> {
             ))
         })?;
         // The unit reports its own readiness.
-        self.service().ensure(false, self.timeout, self.report, || Ok::<_, CliError>(()))
+        self.service().ensure(false, self.context, || Ok::<_, CliError>(()))
     }
 
     /// Runs `hsm-engine store publish` or `join`, and returns its result. Both can be repeated, and
     /// fail while the link is starting.
     pub(super) fn share(&self, subcommand: &str) -> Result<String, CliError> {
         let attempt = || run_engine(&["store", subcommand]);
-        Ok(self.service().wait_until(self.timeout, attempt)?.trim_end().to_owned())
+        Ok(self.service().wait_until(self.context.timeout, attempt)?.trim_end().to_owned())
     }
 
     fn service(&self) -> Service<'_> {
@@ -157,8 +154,8 @@ pub(super) fn standing(settings: &Settings) -> Result<Standing, CliError> {
 }
 
 /// Waits until the engines can make changes in the shared store.
-pub(super) fn await_contact(timeout: Duration) -> Result<(), CliError> {
-    super::retry(timeout, || match status()? {
+pub(super) fn await_contact(context: &Context) -> Result<(), CliError> {
+    super::retry(context.timeout, || match status()? {
         Status { standing: Standing::Shared, healthy: true } => Ok(()),
         _ => Err(CliError::setup(
             CliError::TEMPORARY,

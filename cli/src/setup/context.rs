@@ -1,7 +1,9 @@
-//! Reports what each setup step has created or kept.
+//! The context that a command passes to its steps: the timeout, and the report of what each step
+//! has created or kept.
 
 use std::fmt::Display;
 use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
 
 use keycore_wire::RefusalCode;
 use serde_json::json;
@@ -9,13 +11,19 @@ use serde_json::json;
 use crate::error::CliError;
 use crate::output::Output;
 
-/// Prints each line immediately, because a later step may fail, and saves it for `--output json`.
-#[derive(Default)]
-pub(super) struct Report {
+pub(super) struct Context {
+    /// The limit for each reply of an engine, and for each wait for a service.
+    pub(super) timeout: Duration,
+    /// Each line is printed immediately, because a later step may fail, and is saved here for
+    /// `--output json`.
     lines: Mutex<Vec<(&'static str, String)>>,
 }
 
-impl Report {
+impl Context {
+    pub(super) fn new(timeout: Duration) -> Self {
+        Self { timeout, lines: Mutex::default() }
+    }
+
     /// Records the outcome of a request that creates something. The refusal `exists` counts as
     /// success, because an engine may execute the last request of a killed run after this run has
     /// checked.
@@ -84,13 +92,13 @@ mod tests {
 
     #[test]
     fn already_exists_refusal_counts_as_kept() {
-        let report = Report::default();
+        let context = Context::new(Duration::ZERO);
         let record =
-            |outcome, what| report.record_creation(RefusalCode::AlreadyExists, outcome, what);
+            |outcome, what| context.record_creation(RefusalCode::AlreadyExists, outcome, what);
         let refused = |code| Err(Error::Refused(Refusal::new(code, "no")));
         assert!(record(Ok(()), "new").is_ok());
         assert!(record(refused(RefusalCode::AlreadyExists), "old").is_ok());
         assert!(record(refused(RefusalCode::PermissionDenied), "none").is_err());
-        assert_eq!(*report.lines(), [("made", "new".to_owned()), ("kept", "old".to_owned())]);
+        assert_eq!(*context.lines(), [("made", "new".to_owned()), ("kept", "old".to_owned())]);
     }
 }
