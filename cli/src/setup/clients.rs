@@ -80,101 +80,6 @@ impl<'a> Clients<'a> {
         self.list()
     }
 
-    /// Admits a machine, and writes its join file to `out`.
-    pub(super) fn add(&self, name: &DnsName, out: &Path) -> Result<Output, CliError> {
-        let context = self.anchor.context;
-        let list = self.ensure_recorded()?;
-        self.anchor.check_is_trusted()?;
-        let user = proxy_user(&list)?;
-        let client = client_name(name)?;
-        let is_printed = file::is_standard_output(out);
-        // A machine with a certificate of the previous anchor needs a second one.
-        let is_taken = admitted_names(&list).contains(&client.as_str())
-            && !with_previous_anchor(&list).contains(&client.as_str());
-        // The file comes first, so that an interruption leaves no admitted machine without one.
-        let certificate = if !is_printed && files::exists(out) {
-            let certificate = self.read_own_file(out, &client, is_taken, &list)?;
-            context.kept(out.display());
-            certificate
-        } else if is_taken {
-            return Err(CliError::setup(
-                CliError::REFUSED,
-                format!("{name} is already admitted"),
-                format!(
-                    "give each machine its own name. To replace that machine, first run hsm setup \
-                     --remove-proxy {name}, which stops its sites"
-                ),
-            ));
-        } else {
-            let file = self.new_join_file(name, &user)?;
-            if is_printed {
-                let stdout = Path::new("/dev/stdout");
-                file::write(stdout, file.to_text().as_bytes(), files::PRIVATE, false)?;
-            } else {
-                let out = std::path::absolute(out).map_err(files::unwritable(out))?;
-                files::ensure(&out, files::PRIVATE, context, || Ok(file.to_text()))?;
-            }
-            file.certificate
-        };
-        self.admit(&client, &certificate, &user, &list)
-            .map_err(|error| not_changed(&format!("{name} is NOT admitted yet"), &error))?;
-        for machine in self.lagging()? {
-            context.warn(format_args!("{name} is admitted later by {machine}"));
-        }
-        if is_printed {
-            return Ok(Output::empty().note(format!(
-                "{name} is admitted. Save the output there in a file of mode 0600, run hsm setup \
-                 --join with it, and delete it\n{}",
-                summary(&self.list()?)
-            )));
-        }
-        self.finish(&format!(
-            "{name} is admitted. Copy {} to it, run hsm setup --join with that file there, and \
-             delete both copies",
-            out.display()
-        ))
-    }
-
-    /// Locks a machine out, and replaces the secrets that it knows. That needs no password, so a
-    /// locked account can't prevent it.
-    pub(super) fn remove(&self, name: &DnsName) -> Result<Output, CliError> {
-        let not_removed = |error| not_changed(&format!("{name} is NOT locked out yet"), &error);
-        let list = self.ensure_recorded().map_err(not_removed)?;
-        let request = RemoveClient { name: client_name(name)? };
-        match self.anchor.as_user(|engine| engine.call(&request)) {
-            Err(error) if error.is_refusal(RefusalCode::NotFound) => {
-                let problem = format!("there is no web machine {name}");
-                return Err(CliError::setup(CliError::REFUSED, problem, summary(&list)));
-            }
-            removed => removed.map_err(not_removed)?,
-        };
-        let completed = self.lagging().and_then(|rest| {
-            // Until now, the machine could have fetched the new keys from a lagging engine.
-            self.replace_ticket_keys(&request)?;
-            Ok(rest)
-        });
-        let unconfirmed = completed.map_err(|error| {
-            let problem = format!("the removal of {name} is recorded, but incomplete: {error}");
-            CliError::setup(CliError::TEMPORARY, problem, "run this command again")
-        })?;
-        if !unconfirmed.is_empty() {
-            return Err(CliError::setup(
-                CliError::TEMPORARY,
-                format!(
-                    "{name} is NOT locked out everywhere yet. These have not applied its removal: \
-                     {}",
-                    unconfirmed.join("; ")
-                ),
-                "start or reconnect them, then run this command again. Switch off a key machine \
-                 that stays isolated, because it still signs",
-            ));
-        }
-        self.finish(&format!(
-            "{name} is locked out. Create a backup now, because an older one admits it again. \
-             After a break-in, continue with docs/threat-model.md"
-        ))
-    }
-
     /// Warns of each key machine that may still admit web machines that are not on the list.
     pub(super) fn warn_of_unconfirmed(&self) -> Result<(), CliError> {
         for machine in self.lagging()? {
@@ -220,78 +125,177 @@ impl<'a> Clients<'a> {
         self.anchor.as_user(|engine| engine.call(&request)).map(drop)
     }
 
-    /// Returns the certificate of a join file that an interrupted run has written. Any other file
-    /// may be that of another or a removed machine.
-    fn read_own_file(
-        &self,
-        path: &Path,
-        name: &ClientName,
-        is_name_taken: bool,
-        list: &ClientPage,
-    ) -> Result<Certificate, CliError> {
-        let foreign = || CliError::KeyExists { path: path.to_owned() };
-        let certificate = JoinFile::read(path).map_err(|_| foreign())?.certificate;
-        let hash = fingerprint(&certificate);
-        if certificate.verify_issuer(&read_chain(anchor::FILE.as_ref())?).is_err() {
-            return Err(foreign());
-        }
-        let is_own = match list.clients.iter().find(|client| client.certificate == hash) {
-            Some(recorded) => recorded.name == *name && !recorded.is_removed,
-            None => {
-                !is_name_taken
-                    && certificate.summary()?.subject == format!("CN={name}")
-                    && !self.anchor.has_revoked(&certificate)?
-            }
-        };
-        if is_own { Ok(certificate) } else { Err(foreign()) }
-    }
-
-    fn new_join_file(&self, name: &DnsName, user: &UserName) -> Result<JoinFile, CliError> {
-        let mut engines = KeyAnswers::read(SAVED_KEY_ANSWERS.as_ref())?.engines(self.settings);
-        let cluster = self.anchor.as_user(|engine| engine.call(&ListMachines))?;
-        for machine in cluster.machines.into_iter().filter(|it| it.machine != cluster.own) {
-            engines.extend(machine.addresses);
-        }
-        let common_name = name.as_str().parse().map_err(hsm_certs::Error::from)?;
-        let key = ClientKey::generate(ClientKeyType::MlDsa87)?;
-        Ok(JoinFile {
-            engines,
-            user: user.clone(),
-            password: None,
-            trust_anchor: read_chain(anchor::FILE.as_ref())?,
-            certificate: self.anchor.certify_client(&key, &common_name)?,
-            key: key.pem()?,
-        })
-    }
-
     /// Waits for the last change, and returns the engines or machines that have not applied it.
     fn lagging(&self) -> Result<Vec<String>, CliError> {
         self.anchor.as_user(|engine| wait::lagging(engine, self.anchor.context.timeout))
     }
+}
 
-    /// Deletes the keys of session tickets, and has the other web machines fetch new ones.
-    fn replace_ticket_keys(&self, removed: &RemoveClient) -> Result<(), CliError> {
-        let Anchor { sockets, context, .. } = *self.anchor;
-        let cluster = Cluster {
-            location: Location::Local { sockets, proxy_account: None },
-            proxy_user: &proxy_user(&self.list()?)?,
-            link: None,
-            context,
-        };
-        let mut tickets = TicketKeys::default();
-        cluster.as_proxy(|session| Ok(tickets.delete_all(&mut session.borrow_mut())?))?;
-        for (key, reason) in &tickets.remaining {
-            context.warn(format_args!(
-                "the proxies don't use the ticket key {}, which can't be deleted: {}",
-                key.label,
-                printable(reason)
-            ));
+/// Admits a machine, and writes its join file to `out`.
+pub(super) fn add(clients: &Clients<'_>, name: &DnsName, out: &Path) -> Result<Output, CliError> {
+    let context = clients.anchor.context;
+    let list = clients.ensure_recorded()?;
+    clients.anchor.check_is_trusted()?;
+    let user = proxy_user(&list)?;
+    let client = client_name(name)?;
+    let is_printed = file::is_standard_output(out);
+    // A machine with a certificate of the previous anchor needs a second one.
+    let is_taken = admitted_names(&list).contains(&client.as_str())
+        && !with_previous_anchor(&list).contains(&client.as_str());
+    // The file comes first, so that an interruption leaves no admitted machine without one.
+    let certificate = if !is_printed && files::exists(out) {
+        let certificate = read_own_file(clients, out, &client, is_taken, &list)?;
+        context.kept(out.display());
+        certificate
+    } else if is_taken {
+        return Err(CliError::setup(
+            CliError::REFUSED,
+            format!("{name} is already admitted"),
+            format!(
+                "give each machine its own name. To replace that machine, first run hsm setup \
+                 --remove-proxy {name}, which stops its sites"
+            ),
+        ));
+    } else {
+        let file = new_join_file(clients, name, &user)?;
+        if is_printed {
+            let stdout = Path::new("/dev/stdout");
+            file::write(stdout, file.to_text().as_bytes(), files::PRIVATE, false)?;
+        } else {
+            let out = std::path::absolute(out).map_err(files::unwritable(out))?;
+            files::ensure(&out, files::PRIVATE, context, || Ok(file.to_text()))?;
         }
-        // The repetition ends the proxies' sessions, and they then drop their copies.
-        self.anchor.as_user(|engine| engine.call(removed))?;
-        context.created("new keys for session tickets");
-        Ok(())
+        file.certificate
+    };
+    clients
+        .admit(&client, &certificate, &user, &list)
+        .map_err(|error| not_changed(&format!("{name} is NOT admitted yet"), &error))?;
+    for machine in clients.lagging()? {
+        context.warn(format_args!("{name} is admitted later by {machine}"));
     }
+    if is_printed {
+        return Ok(Output::empty().note(format!(
+            "{name} is admitted. Save the output there in a file of mode 0600, run hsm setup \
+             --join with it, and delete it\n{}",
+            summary(&clients.list()?)
+        )));
+    }
+    clients.finish(&format!(
+        "{name} is admitted. Copy {} to it, run hsm setup --join with that file there, and \
+         delete both copies",
+        out.display()
+    ))
+}
+
+/// Returns the certificate of a join file that an interrupted run has written. Any other file
+/// may be that of another or a removed machine.
+fn read_own_file(
+    clients: &Clients<'_>,
+    path: &Path,
+    name: &ClientName,
+    is_name_taken: bool,
+    list: &ClientPage,
+) -> Result<Certificate, CliError> {
+    let foreign = || CliError::KeyExists { path: path.to_owned() };
+    let certificate = JoinFile::read(path).map_err(|_| foreign())?.certificate;
+    let hash = fingerprint(&certificate);
+    if certificate.verify_issuer(&read_chain(anchor::FILE.as_ref())?).is_err() {
+        return Err(foreign());
+    }
+    let is_own = match list.clients.iter().find(|client| client.certificate == hash) {
+        Some(recorded) => recorded.name == *name && !recorded.is_removed,
+        None => {
+            !is_name_taken
+                && certificate.summary()?.subject == format!("CN={name}")
+                && !clients.anchor.has_revoked(&certificate)?
+        }
+    };
+    if is_own { Ok(certificate) } else { Err(foreign()) }
+}
+
+fn new_join_file(
+    clients: &Clients<'_>,
+    name: &DnsName,
+    user: &UserName,
+) -> Result<JoinFile, CliError> {
+    let mut engines = KeyAnswers::read(SAVED_KEY_ANSWERS.as_ref())?.engines(clients.settings);
+    let cluster = clients.anchor.as_user(|engine| engine.call(&ListMachines))?;
+    for machine in cluster.machines.into_iter().filter(|it| it.machine != cluster.own) {
+        engines.extend(machine.addresses);
+    }
+    let common_name = name.as_str().parse().map_err(hsm_certs::Error::from)?;
+    let key = ClientKey::generate(ClientKeyType::MlDsa87)?;
+    Ok(JoinFile {
+        engines,
+        user: user.clone(),
+        password: None,
+        trust_anchor: read_chain(anchor::FILE.as_ref())?,
+        certificate: clients.anchor.certify_client(&key, &common_name)?,
+        key: key.pem()?,
+    })
+}
+
+/// Locks a machine out, and replaces the secrets that it knows. That needs no password, so a
+/// locked account can't prevent it.
+pub(super) fn remove(clients: &Clients<'_>, name: &DnsName) -> Result<Output, CliError> {
+    let not_removed = |error| not_changed(&format!("{name} is NOT locked out yet"), &error);
+    let list = clients.ensure_recorded().map_err(not_removed)?;
+    let request = RemoveClient { name: client_name(name)? };
+    match clients.anchor.as_user(|engine| engine.call(&request)) {
+        Err(error) if error.is_refusal(RefusalCode::NotFound) => {
+            let problem = format!("there is no web machine {name}");
+            return Err(CliError::setup(CliError::REFUSED, problem, summary(&list)));
+        }
+        removed => removed.map_err(not_removed)?,
+    };
+    let completed = clients.lagging().and_then(|rest| {
+        // Until now, the machine could have fetched the new keys from a lagging engine.
+        replace_ticket_keys(clients, &request)?;
+        Ok(rest)
+    });
+    let unconfirmed = completed.map_err(|error| {
+        let problem = format!("the removal of {name} is recorded, but incomplete: {error}");
+        CliError::setup(CliError::TEMPORARY, problem, "run this command again")
+    })?;
+    if !unconfirmed.is_empty() {
+        return Err(CliError::setup(
+            CliError::TEMPORARY,
+            format!(
+                "{name} is NOT locked out everywhere yet. These have not applied its removal: {}",
+                unconfirmed.join("; ")
+            ),
+            "start or reconnect them, then run this command again. Switch off a key machine \
+             that stays isolated, because it still signs",
+        ));
+    }
+    clients.finish(&format!(
+        "{name} is locked out. Create a backup now, because an older one admits it again. \
+         After a break-in, continue with docs/threat-model.md"
+    ))
+}
+
+/// Deletes the keys of session tickets, and has the other web machines fetch new ones.
+fn replace_ticket_keys(clients: &Clients<'_>, removed: &RemoveClient) -> Result<(), CliError> {
+    let Anchor { sockets, context, .. } = *clients.anchor;
+    let cluster = Cluster {
+        location: Location::Local { sockets, proxy_account: None },
+        proxy_user: &proxy_user(&clients.list()?)?,
+        link: None,
+        context,
+    };
+    let mut tickets = TicketKeys::default();
+    cluster.as_proxy(|session| Ok(tickets.delete_all(&mut session.borrow_mut())?))?;
+    for (key, reason) in &tickets.remaining {
+        context.warn(format_args!(
+            "the proxies don't use the ticket key {}, which can't be deleted: {}",
+            key.label,
+            printable(reason)
+        ));
+    }
+    // The repetition ends the proxies' sessions, and they then drop their copies.
+    clients.anchor.as_user(|engine| engine.call(removed))?;
+    context.created("new keys for session tickets");
+    Ok(())
 }
 
 /// Returns all pages of the list as one.

@@ -21,88 +21,26 @@ use crate::connection::Connection;
 use crate::error::CliError;
 use crate::output::Output;
 
-mod add;
+pub(crate) mod add;
 mod admission;
 mod authority;
 mod credentials;
 mod etcd;
-mod join;
-mod machine_file;
+pub(crate) mod join;
+pub(crate) mod machine_file;
 mod members;
 mod probe;
-mod provisioned;
-mod remove;
+pub(crate) mod provisioned;
+pub(crate) mod remove;
 mod store;
 
-pub(super) use machine_file::MachineFile;
-pub(super) use provisioned::ProvisionedMember;
-pub(super) use remove::WithoutMajority;
-
 use members::Members;
-
-/// The options that all commands share.
-pub(super) struct KeyCluster<'a> {
-    /// May name the admin and a password file.
-    pub(super) connection: &'a Connection,
-    pub(super) context: &'a Context,
-}
 
 /// This machine, once it has an address and engines.
 struct LocalMachine {
     address: Address,
     settings: Settings,
     engine_account: Account,
-}
-
-impl KeyCluster<'_> {
-    fn anchor<'a>(&'a self, local: &'a LocalMachine) -> Anchor<'a> {
-        Anchor {
-            engine_account: &local.engine_account,
-            sockets: local.settings.sockets(),
-            context: self.context,
-        }
-    }
-
-    /// Runs `work` as the admin of `--user`, or else of the saved answers. Obtains the password
-    /// unless it is `given`.
-    fn as_admin(
-        &self,
-        local: &LocalMachine,
-        given: Option<Secret>,
-        work: impl FnOnce(&Cluster<'_>, &Session) -> Result<(), CliError>,
-    ) -> Result<(), CliError> {
-        let mut answers = KeyAnswers::read(SAVED_KEY_ANSWERS.as_ref())?;
-        answers.admin = self.connection.user.clone().or(answers.admin);
-        let admin = answers.admin();
-        let password = given.map_or_else(|| self.connection.password(&admin.name), Ok)?;
-        let cluster = Cluster {
-            location: Location::Local { sockets: local.settings.sockets(), proxy_account: None },
-            proxy_user: &proxy::configured_user()?,
-            link: None,
-            context: self.context,
-        };
-        cluster.as_password_user(&admin, password, |session| work(&cluster, session))
-    }
-
-    /// Returns the result of a command, with the key machines and how many of them may fail.
-    fn finish(&self, text: &str, members: &Members) -> Output {
-        let voters = members.voters();
-        let may_fail = voters.len().saturating_sub(1) / 2;
-        let tolerance = match voters.len() {
-            0 | 1 => "No machine may fail: the only one is a single point of failure".to_owned(),
-            2 => format!(
-                "If either fails, the sites keep working for {} days, but changes stop until it \
-                 returns or you run hsm setup --remove-machine ADDRESS --force. With a third, any \
-                 one may fail",
-                store::STALE_FOR_DAYS
-            ),
-            count => format!("Any {may_fail} of the {count} may fail"),
-        };
-        let text = format!("{text}\nkey machines: {}. {tolerance}", members.list());
-        let addresses: Vec<_> = voters.iter().map(ToString::to_string).collect();
-        let output = self.context.finish_with(text, None);
-        output.with("machines", addresses.into()).with("may_fail", may_fail.into())
-    }
 }
 
 impl LocalMachine {
@@ -122,6 +60,52 @@ impl LocalMachine {
         etcd::check_address(&address)?;
         Ok(Self { address, settings, engine_account })
     }
+
+    fn anchor<'a>(&'a self, context: &'a Context) -> Anchor<'a> {
+        Anchor { engine_account: &self.engine_account, sockets: self.settings.sockets(), context }
+    }
+
+    /// Runs `work` as the admin of `--user`, or else of the saved answers. Obtains the password
+    /// unless it is `given`.
+    fn as_admin(
+        &self,
+        given: Option<Secret>,
+        connection: &Connection,
+        context: &Context,
+        work: impl FnOnce(&Cluster<'_>, &Session) -> Result<(), CliError>,
+    ) -> Result<(), CliError> {
+        let mut answers = KeyAnswers::read(SAVED_KEY_ANSWERS.as_ref())?;
+        answers.admin = connection.user.clone().or(answers.admin);
+        let admin = answers.admin();
+        let password = given.map_or_else(|| connection.password(&admin.name), Ok)?;
+        let cluster = Cluster {
+            location: Location::Local { sockets: self.settings.sockets(), proxy_account: None },
+            proxy_user: &proxy::configured_user()?,
+            link: None,
+            context,
+        };
+        cluster.as_password_user(&admin, password, |session| work(&cluster, session))
+    }
+}
+
+/// Returns the result of a command, with the key machines and how many of them may fail.
+fn finish(text: &str, members: &Members, context: &Context) -> Output {
+    let voters = members.voters();
+    let may_fail = voters.len().saturating_sub(1) / 2;
+    let tolerance = match voters.len() {
+        0 | 1 => "No machine may fail: the only one is a single point of failure".to_owned(),
+        2 => format!(
+            "If either fails, the sites keep working for {} days, but changes stop until it \
+             returns or you run hsm setup --remove-machine ADDRESS --force. With a third, any \
+             one may fail",
+            store::STALE_FOR_DAYS
+        ),
+        count => format!("Any {may_fail} of the {count} may fail"),
+    };
+    let text = format!("{text}\nkey machines: {}. {tolerance}", members.list());
+    let addresses: Vec<_> = voters.iter().map(ToString::to_string).collect();
+    let output = context.finish_with(text, None);
+    output.with("machines", addresses.into()).with("may_fail", may_fail.into())
 }
 
 fn require_systemd() -> Result<(), CliError> {

@@ -6,13 +6,19 @@ use serde_json::json;
 
 use super::anchor::Anchor;
 use super::clients::{self, Clients};
+use super::context::Context;
 use super::engines::Settings;
 use super::key_answers::{KeyAnswers, SAVED_KEY_ANSWERS};
+use super::on_key_machine;
 use crate::cluster::{contact_name, machine_state};
 use crate::error::CliError;
 use crate::output::Output;
 
-pub(super) fn run(settings: &Settings, anchor: &Anchor<'_>) -> Result<Output, CliError> {
+pub(super) fn run(context: &Context) -> Result<Output, CliError> {
+    on_key_machine(context, list)
+}
+
+fn list(settings: &Settings, anchor: &Anchor<'_>) -> Result<Output, CliError> {
     let web_machines = Clients::open(settings, anchor)?.list()?;
     if web_machines.enforced_by.is_none() {
         let problem = "the store has no list of web machines yet";

@@ -11,11 +11,10 @@ use serde::Deserialize;
 use toml::{Table, Value};
 
 use super::context::Context;
-use super::files;
-use super::ports;
 use super::program::command;
 use super::service::PROXY_CONFIGURATION;
 use super::trust::Kind;
+use super::{files, ports};
 use crate::account::Account;
 use crate::error::CliError;
 

@@ -18,8 +18,7 @@ use super::program::{self, command, has_systemd, run};
 use super::saved::Archive;
 use super::service::{ENGINE_CONFIGURATION, PROXY_CONFIGURATION, Service};
 use super::trust::{Kind, Owners};
-use super::unseal::{self, AutoUnseal};
-use super::{files, network, proxy};
+use super::{EngineOptions, check_may_hold_keys, files, network, proxy, unseal};
 use crate::account::Account;
 use crate::backup::{self, IdentityFiles};
 use crate::connection::Connection;
@@ -30,9 +29,9 @@ use crate::output::{Output, timestamp};
 pub(super) struct Restore<'a> {
     pub(super) backup: &'a Path,
     pub(super) saved: Option<&'a Path>,
-    pub(super) identity: &'a IdentityFiles,
-    pub(super) unseal: Option<AutoUnseal>,
-    pub(super) recovery_dir: Option<&'a Path>,
+    pub(super) identity: IdentityFiles,
+    /// Never has a device, because the saved configuration names the devices.
+    pub(super) options: EngineOptions<'a>,
     /// Whether the machine gets no proxy, and so the key machine's `answers` apply.
     pub(super) is_key_machine: bool,
     pub(super) answers: Option<&'a Path>,
@@ -44,7 +43,15 @@ impl Restore<'_> {
         connection: &Connection,
         context: &Context,
     ) -> Result<Output, CliError> {
-        let Self { unseal, recovery_dir, .. } = *self;
+        if self.is_key_machine {
+            check_may_hold_keys()?;
+        }
+        let unseal_answer = match self.answers {
+            Some(path) => KeyAnswers::read(path)?.unseal,
+            None => None,
+        };
+        let unseal = self.options.unseal(unseal_answer, &Settings::read()?, context)?;
+        let recovery_dir = self.options.recovery_dir;
         let engine_program = program::find("hsm-engine")?;
         let proxy_program =
             (!self.is_key_machine).then(|| program::find("hsm-proxy")).transpose()?;
@@ -212,7 +219,7 @@ impl Restore<'_> {
         let is_new = client.hello().state == ClusterState::Uninitialized;
         match link {
             _ if !is_new => {}
-            Some(link) => unseal::initialize(link, self.recovery_dir, context, |method| {
+            Some(link) => unseal::initialize(link, self.options.recovery_dir, context, |method| {
                 backup::begin_restore(client, identity)?;
                 backup::send_chunks(client, self.backup)?;
                 let created = client.call(&BackupEndBy { method });

@@ -10,134 +10,135 @@ use super::etcd::{self, Etcd};
 use super::machine_file::{MachineFile, Unseal};
 use super::members::Members;
 use super::store::{self, Standing, StoreLink};
-use super::{KeyCluster, LocalMachine, authority};
+use super::{LocalMachine, authority, finish};
 use crate::error::CliError;
 use crate::output::Output;
-use crate::setup::anchor;
 use crate::setup::certificate::read_chain;
 use crate::setup::clients::{Clients, not_a_key_machine};
+use crate::setup::context::Context;
 use crate::setup::key_answers::{Address, KeyAnswers, SAVED_KEY_ANSWERS};
 use crate::setup::key_machine::PASSWORD_FILE;
 use crate::setup::service::ENGINE_CONFIGURATION;
 use crate::setup::trust::Kind;
-use crate::setup::{engines, files};
+use crate::setup::{anchor, engines, files};
 use crate::{file, password};
 
-impl KeyCluster<'_> {
-    pub(in crate::setup) fn add(&self, address: &Address, out: &Path) -> Result<Output, CliError> {
-        let local = &LocalMachine::open()?;
-        if *address == local.address {
-            let problem = format!("{address} is this machine");
-            let advice = "give the address of the new machine";
-            return Err(CliError::setup(CliError::USAGE, problem, advice));
-        }
-        self.check_can_share(local)?;
-        let is_printed = file::is_standard_output(out);
-        let is_written = !is_printed && files::exists(out);
-        if is_written && !is_join_file_for(address, out) {
-            return Err(CliError::KeyExists { path: out.to_owned() });
-        }
-        let unseal = unseal_source(local)?;
-        // A new machine must know the admitted web machines, which 0.7.0 has only in a directory.
-        Clients::open(&local.settings, &self.anchor(local))?.ensure_recorded()?;
-
-        let etcd = match store::standing(&local.settings)? {
-            Standing::Own | Standing::Publishing => self.share_store(local)?,
-            Standing::Joining => {
-                return Err(not_a_key_machine("hsm setup --join has not completed"));
-            }
-            Standing::Shared => Etcd::open(self.context)?,
-        };
-        if !etcd.has_majority() {
-            return Err(CliError::setup(
-                CliError::TEMPORARY,
-                "this machine's etcd member is not part of a majority, so no machine can join",
-                "start hsm-etcd on the key machines. If one is lost, first run hsm setup \
-                 --remove-machine ADDRESS --force",
-            ));
-        }
-        let members = etcd.members()?;
-        if members.voters().contains(&address) {
-            return Err(CliError::setup(
-                CliError::REFUSED,
-                format!("{address} is already a key machine"),
-                format!("to replace it, first run hsm setup --remove-machine {address}"),
-            ));
-        }
-        store::await_contact(self.context)?;
-
-        let secrecy = match unseal {
-            Unseal::File(_) => "yields every key",
-            Unseal::Tpm | Unseal::Custodians => "gives full access to the encrypted store",
-        };
-        let text = || {
-            let credentials =
-                authority::issue(&self.anchor(local), etcd.credentials.ca.clone(), address)?;
-            Ok(machine_file(address, &members, credentials, unseal)?.to_text())
-        };
-        let advice = format!(
-            "The join file {secrecy}. Copy it to {address}, run hsm setup --join with it there, \
-             and delete both copies"
-        );
-        if is_printed {
-            file::write("/dev/stdout".as_ref(), text()?.as_bytes(), files::PRIVATE, false)?;
-            return Ok(Output::empty().note(advice));
-        }
-        let out = std::path::absolute(out).map_err(files::unwritable(out))?;
-        files::ensure(&out, files::PRIVATE, self.context, text)?;
-        Ok(self.finish(&advice, &members))
+pub(in crate::setup) fn run(
+    address: &Address,
+    out: &Path,
+    context: &Context,
+) -> Result<Output, CliError> {
+    let local = &LocalMachine::open()?;
+    if *address == local.address {
+        let problem = format!("{address} is this machine");
+        let advice = "give the address of the new machine";
+        return Err(CliError::setup(CliError::USAGE, problem, advice));
     }
+    check_can_share(local, context)?;
+    let is_printed = file::is_standard_output(out);
+    let is_written = !is_printed && files::exists(out);
+    if is_written && !is_join_file_for(address, out) {
+        return Err(CliError::KeyExists { path: out.to_owned() });
+    }
+    let unseal = unseal_source(local)?;
+    // A new machine must know the admitted web machines, which 0.7.0 has only in a directory.
+    Clients::open(&local.settings, &local.anchor(context))?.ensure_recorded()?;
 
-    fn check_can_share(&self, local: &LocalMachine) -> Result<(), CliError> {
-        if !local.settings.device.is_empty() {
-            return Err(CliError::setup(
-                CliError::REFUSED,
-                "these engines use a device, to which setup can't give another machine access",
-                "add the machine by hand, as in docs/machines.md and docs/devices.md",
-            ));
+    let etcd = match store::standing(&local.settings)? {
+        Standing::Own | Standing::Publishing => share_store(local, context)?,
+        Standing::Joining => {
+            return Err(not_a_key_machine("hsm setup --join has not completed"));
         }
-        let mut client = engines::connect(local.settings.sockets(), self.context.timeout)?;
-        let status = client.call(&ClusterInfo)?;
-        if status.state == ClusterState::Sealed {
-            let advice = "run hsm cluster unseal, then this command again";
-            return Err(CliError::setup(CliError::REFUSED, "the engines are sealed", advice));
-        }
-        match &status.certificate {
-            Some(_) => self.anchor(local).check_is_trusted(),
-            None => Err(not_a_key_machine("hsm setup has not completed")),
+        Standing::Shared => Etcd::open(context)?,
+    };
+    if !etcd.has_majority() {
+        return Err(CliError::setup(
+            CliError::TEMPORARY,
+            "this machine's etcd member is not part of a majority, so no machine can join",
+            "start hsm-etcd on the key machines. If one is lost, first run hsm setup \
+             --remove-machine ADDRESS --force",
+        ));
+    }
+    let members = etcd.members()?;
+    if members.voters().contains(&address) {
+        return Err(CliError::setup(
+            CliError::REFUSED,
+            format!("{address} is already a key machine"),
+            format!("to replace it, first run hsm setup --remove-machine {address}"),
+        ));
+    }
+    store::await_contact(context)?;
+
+    let secrecy = match unseal {
+        Unseal::File(_) => "yields every key",
+        Unseal::Tpm | Unseal::Custodians => "gives full access to the encrypted store",
+    };
+    let text = || {
+        let credentials =
+            authority::issue(&local.anchor(context), etcd.credentials.ca.clone(), address)?;
+        Ok(machine_file(address, &members, credentials, unseal)?.to_text())
+    };
+    let advice = format!(
+        "The join file {secrecy}. Copy it to {address}, run hsm setup --join with it there, \
+         and delete both copies"
+    );
+    if is_printed {
+        file::write("/dev/stdout".as_ref(), text()?.as_bytes(), files::PRIVATE, false)?;
+        return Ok(Output::empty().note(advice));
+    }
+    let out = std::path::absolute(out).map_err(files::unwritable(out))?;
+    files::ensure(&out, files::PRIVATE, context, text)?;
+    Ok(finish(&advice, &members, context))
+}
+
+fn check_can_share(local: &LocalMachine, context: &Context) -> Result<(), CliError> {
+    if !local.settings.device.is_empty() {
+        return Err(CliError::setup(
+            CliError::REFUSED,
+            "these engines use a device, to which setup can't give another machine access",
+            "add the machine by hand, as in docs/machines.md and docs/devices.md",
+        ));
+    }
+    let mut client = engines::connect(local.settings.sockets(), context.timeout)?;
+    let status = client.call(&ClusterInfo)?;
+    if status.state == ClusterState::Sealed {
+        let advice = "run hsm cluster unseal, then this command again";
+        return Err(CliError::setup(CliError::REFUSED, "the engines are sealed", advice));
+    }
+    match &status.certificate {
+        Some(_) => local.anchor(context).check_is_trusted(),
+        None => Err(not_a_key_machine("hsm setup has not completed")),
+    }
+}
+
+/// Starts an etcd cluster of one member, and publishes the store in it.
+fn share_store<'a>(local: &LocalMachine, context: &'a Context) -> Result<Etcd<'a>, CliError> {
+    StoreLink::find_program()?;
+    etcd::check_machine(&local.address)?;
+    let etcd = if etcd::has_data() { Etcd::open(context)? } else { first_member(local, context)? };
+    etcd.found(&local.address)?;
+    let link = StoreLink::prepare(&local.engine_account, context)?;
+    link.configure_engines(local)?;
+    store::reload_engines(&local.settings)?;
+    link.start(&etcd.credentials, &[&etcd::loopback()])?;
+    link.share("publish")?;
+    context.created("the shared store");
+    Ok(etcd)
+}
+
+/// Installs the credentials of the first member. Existing ones are from an interrupted run, or
+/// from a saved configuration, which may be newer than the restored keys.
+fn first_member<'a>(local: &LocalMachine, context: &'a Context) -> Result<Etcd<'a>, CliError> {
+    let anchor = &local.anchor(context);
+    let ca = authority::ensure(anchor, etcd::installed_ca())?;
+    if let Ok(etcd) = Etcd::open(context) {
+        let names = etcd.credentials.certificate.summary()?.names;
+        let is_own = names.iter().any(|name| name == local.address.host());
+        if is_own && etcd.credentials.ca.der() == ca.der() {
+            return Ok(etcd);
         }
     }
-
-    /// Starts an etcd cluster of one member, and publishes the store in it.
-    fn share_store(&self, local: &LocalMachine) -> Result<Etcd<'_>, CliError> {
-        StoreLink::find_program()?;
-        etcd::check_machine(&local.address)?;
-        let etcd =
-            if etcd::has_data() { Etcd::open(self.context)? } else { self.first_member(local)? };
-        etcd.found(&local.address)?;
-        let link = StoreLink::prepare(&local.engine_account, self.context)?;
-        link.configure_engines(local)?;
-        store::reload_engines(&local.settings)?;
-        link.start(&etcd.credentials, &[&etcd::loopback()])?;
-        link.share("publish")?;
-        self.context.created("the shared store");
-        Ok(etcd)
-    }
-
-    /// Installs the credentials of the first member. Existing ones are from an interrupted run, or
-    /// from a saved configuration, which may be newer than the restored keys.
-    fn first_member(&self, local: &LocalMachine) -> Result<Etcd<'_>, CliError> {
-        let anchor = &self.anchor(local);
-        let ca = authority::ensure(anchor, etcd::installed_ca())?;
-        if let Ok(etcd) = Etcd::open(self.context) {
-            let names = etcd.credentials.certificate.summary()?.names;
-            let is_own = names.iter().any(|name| name == local.address.host());
-            if is_own && etcd.credentials.ca.der() == ca.der() {
-                return Ok(etcd);
-            }
-        }
-        Etcd::install(&authority::issue(anchor, ca, &local.address)?, self.context)
-    }
+    Etcd::install(&authority::issue(anchor, ca, &local.address)?, context)
 }
 
 /// Returns whether an earlier run of this command has written the file.

@@ -10,16 +10,18 @@ use super::machine_file::{MachineFile, Unseal, damaged};
 use super::members::Members;
 use super::probe::Probe;
 use super::store::{self, Standing, StoreLink};
-use super::{KeyCluster, LocalMachine, authority, require_systemd, retry};
+use super::{LocalMachine, authority, finish, require_systemd, retry};
 use crate::account::Account;
+use crate::connection::Connection;
 use crate::error::CliError;
 use crate::output::Output;
 use crate::password;
 use crate::setup::certificate::read_chain;
+use crate::setup::context::Context;
 use crate::setup::engines::{self, Requirements, Settings};
 use crate::setup::key_answers::{KeyAnswers, SAVED_KEY_ANSWERS};
 use crate::setup::service::{ENGINE_CONFIGURATION, Service};
-use crate::setup::{anchor, cluster, files, key_machine, program, unseal};
+use crate::setup::{anchor, check_may_hold_keys, cluster, files, key_machine, program, unseal};
 
 const ERASE_ADVICE: &str = "use a new machine, or erase this one's keys as under \"Erase a key \
                             machine\" in docs/key-machine.md";
@@ -34,167 +36,169 @@ const REQUIREMENTS: Requirements<'static> = Requirements {
     backup_recipient: None,
 };
 
-impl KeyCluster<'_> {
-    pub(in crate::setup) fn join(
-        &self,
-        path: &Path,
-        file: &MachineFile,
-    ) -> Result<Output, CliError> {
-        let context = self.context;
-
-        // Find mistakes before creating anything.
-        require_systemd()?;
-        let engine_program = program::find("hsm-engine")?;
-        StoreLink::find_program()?;
-        let settings = Settings::read()?;
-        check_is_blank_or_joining(file, &settings)?;
-        let version = etcd::check_machine(&file.address)?;
-        let probe = Probe::new(&file.credentials).ok_or_else(|| damaged(path, "its key"))?;
-        let (admission, members) =
-            Admission::contact(&file.address, &file.members, probe, context)?;
-        let is_voter = check_membership(file, &members, &settings)?;
-        if !is_voter {
-            admission.check(&members, version)?;
-        }
-        let secret = new_secret(file, &settings)?;
-        // A voter is repeating the command, and may be past the step that needs an admin.
-        let password = if is_voter { None } else { Some(self.admin_password(file)?) };
-
-        // The engines start first, so that a machine on which they can't never gets a vote.
-        let etcd = if is_voter {
-            Etcd::open(context)?
-        } else {
-            Etcd::install(&file.credentials, context)?
-        };
-        let engine_account = Account::ensure("hsm-engine", None, context)?;
-        let link = StoreLink::prepare(&engine_account, context)?;
-        self.install_files(file, secret)?;
-        let address = file.address.clone();
-        let local = &LocalMachine { address, settings: Settings::read()?, engine_account };
-        link.configure_engines(local)?;
-        local.settings.prepare_backups(&local.engine_account, context);
-        let service = Service::engine(engine_program, &local.engine_account);
-        engines::start(&service, &REQUIREMENTS, context)?;
-        key_machine::await_listeners(&service, &local.settings, context)?;
-
-        if is_voter {
-            etcd.start()?;
-        } else {
-            admission.complete(&etcd)?;
-        }
-        let completed = || {
-            link.start(&etcd.credentials, &[&etcd::loopback()])?;
-            context.note(link.share("join")?);
-            self.await_unsealed(local, &service)?;
-            store::await_contact(context)?;
-            self.ensure_anchor_login(local, password)
-        };
-        completed().inspect_err(|_| {
-            context.warn(format_args!(
-                "this machine has a vote, but has not finished joining. Complete this command, or \
-                 run hsm setup --remove-machine {} on another key machine before you switch this \
-                 one off",
-                file.address
-            ));
-        })?;
-        if !files::is_inherited_descriptor(path) {
-            context.warn(format_args!("delete {} here and where it was written", path.display()));
-        }
-        Ok(self.finish(&format!("{} has joined, and signs", file.address), &etcd.members()?))
+pub(in crate::setup) fn join_machine(
+    path: &Path,
+    text: &str,
+    connection: &Connection,
+    context: &Context,
+) -> Result<Output, CliError> {
+    // Find mistakes before creating anything.
+    check_may_hold_keys()?;
+    let file = &MachineFile::parse(path, text)?;
+    require_systemd()?;
+    let engine_program = program::find("hsm-engine")?;
+    StoreLink::find_program()?;
+    let settings = Settings::read()?;
+    check_is_blank_or_joining(file, &settings)?;
+    let version = etcd::check_machine(&file.address)?;
+    let probe = Probe::new(&file.credentials).ok_or_else(|| damaged(path, "its key"))?;
+    let (admission, members) = Admission::contact(&file.address, &file.members, probe, context)?;
+    let is_voter = check_membership(file, &members, &settings)?;
+    if !is_voter {
+        admission.check(&members, version)?;
     }
+    let secret = new_secret(file, &settings)?;
+    // A voter is repeating the command, and may be past the step that needs an admin.
+    let password = if is_voter { None } else { Some(admin_password(file, connection)?) };
 
-    fn admin_password(&self, file: &MachineFile) -> Result<Secret, CliError> {
-        match self.connection.password(self.connection.user.as_ref().unwrap_or(&file.admin)) {
-            Err(CliError::NotLoggedIn { .. }) => Err(CliError::setup(
-                CliError::USAGE,
-                "a key machine needs an admin's password to join",
-                "run this command in a terminal, or add --password-file FILE",
-            )),
-            password => password,
-        }
+    // The engines start first, so that a machine on which they can't never gets a vote.
+    let etcd =
+        if is_voter { Etcd::open(context)? } else { Etcd::install(&file.credentials, context)? };
+    let engine_account = Account::ensure("hsm-engine", None, context)?;
+    let link = StoreLink::prepare(&engine_account, context)?;
+    install_files(file, secret, context)?;
+    let address = file.address.clone();
+    let local = &LocalMachine { address, settings: Settings::read()?, engine_account };
+    link.configure_engines(local)?;
+    local.settings.prepare_backups(&local.engine_account, context);
+    let service = Service::engine(engine_program, &local.engine_account);
+    engines::start(&service, &REQUIREMENTS, context)?;
+    key_machine::await_listeners(&service, &local.settings, context)?;
+
+    if is_voter {
+        etcd.start()?;
+    } else {
+        admission.complete(&etcd)?;
     }
-
-    /// Writes the files that every key machine has.
-    fn install_files(&self, file: &MachineFile, secret: Option<Secret>) -> Result<(), CliError> {
-        let context = self.context;
-        KeyAnswers::save(&file.address, &file.admin, context)?;
-        files::ensure(anchor::FILE.as_ref(), files::PUBLIC, context, || {
-            Ok(file.trust_anchor.pem())
-        })?;
-        if let Some(password) = &file.proxy_password {
-            let path = key_machine::PASSWORD_FILE.as_ref();
-            files::ensure(path, files::PRIVATE, context, || Ok(password.expose()))?;
-        }
-        files::ensure(ENGINE_CONFIGURATION.as_ref(), files::PUBLIC, context, || {
-            let mut text = String::new();
-            if matches!(file.unseal, Unseal::Custodians) {
-                text += "unseal = \"custodians\"\n";
-            }
-            for (key, value) in &file.backup {
-                text += &format!("backup.{key} = {value}\n");
-            }
-            Ok(engines::new_configuration(&REQUIREMENTS, &text))
-        })?;
-        let settings = Settings::read()?;
-        match (&file.unseal, secret, settings.secret_file()) {
-            (Unseal::File(_), Some(secret), Some(path)) => {
-                files::ensure(path, files::PRIVATE, context, || Ok(secret.expose()))
-            }
-            (Unseal::Tpm, Some(secret), _) => unseal::install_tpm_credential(&secret, context),
-            _ if unseal::has_tpm_credential() => unseal::ensure_tpm_drop_in(context),
-            _ => Ok(()),
-        }
+    let completed = || {
+        link.start(&etcd.credentials, &[&etcd::loopback()])?;
+        context.note(link.share("join")?);
+        await_unsealed(local, &service, context)?;
+        store::await_contact(context)?;
+        ensure_anchor_login(local, password, connection, context)
+    };
+    completed().inspect_err(|_| {
+        context.warn(format_args!(
+            "this machine has a vote, but has not finished joining. Complete this command, or \
+             run hsm setup --remove-machine {} on another key machine before you switch this \
+             one off",
+            file.address
+        ));
+    })?;
+    if !files::is_inherited_descriptor(path) {
+        context.warn(format_args!("delete {} here and where it was written", path.display()));
     }
+    Ok(finish(&format!("{} has joined, and signs", file.address), &etcd.members()?, context))
+}
 
-    fn await_unsealed(&self, local: &LocalMachine, service: &Service<'_>) -> Result<(), CliError> {
-        let has_custodians = local.settings.has_custodians();
-        let state = service.wait_until(self.context.timeout, || {
-            let client = engines::connect(local.settings.sockets(), self.context.timeout);
-            match client.map_err(|error| error.to_string())?.hello().state {
-                ClusterState::Sealed if has_custodians => Ok(ClusterState::Sealed),
-                ClusterState::Active => Ok(ClusterState::Active),
-                _ => Err("the engines can't open the cluster's store. If the recovery secret was \
-                          mistyped, see \"Encrypt the secret again\" in docs/auto-unseal.md"
-                    .to_owned()),
-            }
-        })?;
-        if state == ClusterState::Sealed {
-            let advice = "have the custodians run hsm cluster unseal here, then this command again";
-            return Err(CliError::setup(CliError::TEMPORARY, "the engines are sealed", advice));
-        }
-        Ok(())
+fn admin_password(file: &MachineFile, connection: &Connection) -> Result<Secret, CliError> {
+    match connection.password(connection.user.as_ref().unwrap_or(&file.admin)) {
+        Err(CliError::NotLoggedIn { .. }) => Err(CliError::setup(
+            CliError::USAGE,
+            "a key machine needs an admin's password to join",
+            "run this command in a terminal, or add --password-file FILE",
+        )),
+        password => password,
     }
+}
 
-    /// Lets this machine's engines log in as the trust anchor's user, and tests a signature. Uids
-    /// are per machine, and only an admin can set them.
-    fn ensure_anchor_login(
-        &self,
-        local: &LocalMachine,
-        password: Option<Secret>,
-    ) -> Result<(), CliError> {
-        let anchor = self.anchor(local);
-        let outcome = retry(self.context.timeout, || match authority::test_signature(&anchor) {
-            Err(error) if !error.is_refusal(RefusalCode::BadCredentials) => Err(error),
-            outcome => Ok(outcome.is_ok()),
-        });
-        if outcome? {
-            return Ok(());
+/// Writes the files that every key machine has.
+fn install_files(
+    file: &MachineFile,
+    secret: Option<Secret>,
+    context: &Context,
+) -> Result<(), CliError> {
+    KeyAnswers::save(&file.address, &file.admin, context)?;
+    files::ensure(anchor::FILE.as_ref(), files::PUBLIC, context, || Ok(file.trust_anchor.pem()))?;
+    if let Some(password) = &file.proxy_password {
+        let path = key_machine::PASSWORD_FILE.as_ref();
+        files::ensure(path, files::PRIVATE, context, || Ok(password.expose()))?;
+    }
+    files::ensure(ENGINE_CONFIGURATION.as_ref(), files::PUBLIC, context, || {
+        let mut text = String::new();
+        if matches!(file.unseal, Unseal::Custodians) {
+            text += "unseal = \"custodians\"\n";
         }
-        self.as_admin(local, password, |cluster, admin| {
+        for (key, value) in &file.backup {
+            text += &format!("backup.{key} = {value}\n");
+        }
+        Ok(engines::new_configuration(&REQUIREMENTS, &text))
+    })?;
+    let settings = Settings::read()?;
+    match (&file.unseal, secret, settings.secret_file()) {
+        (Unseal::File(_), Some(secret), Some(path)) => {
+            files::ensure(path, files::PRIVATE, context, || Ok(secret.expose()))
+        }
+        (Unseal::Tpm, Some(secret), _) => unseal::install_tpm_credential(&secret, context),
+        _ if unseal::has_tpm_credential() => unseal::ensure_tpm_drop_in(context),
+        _ => Ok(()),
+    }
+}
+
+fn await_unsealed(
+    local: &LocalMachine,
+    service: &Service<'_>,
+    context: &Context,
+) -> Result<(), CliError> {
+    let has_custodians = local.settings.has_custodians();
+    let state = service.wait_until(context.timeout, || {
+        let client = engines::connect(local.settings.sockets(), context.timeout);
+        match client.map_err(|error| error.to_string())?.hello().state {
+            ClusterState::Sealed if has_custodians => Ok(ClusterState::Sealed),
+            ClusterState::Active => Ok(ClusterState::Active),
+            _ => Err("the engines can't open the cluster's store. If the recovery secret was \
+                      mistyped, see \"Encrypt the secret again\" in docs/auto-unseal.md"
+                .to_owned()),
+        }
+    })?;
+    if state == ClusterState::Sealed {
+        let advice = "have the custodians run hsm cluster unseal here, then this command again";
+        return Err(CliError::setup(CliError::TEMPORARY, "the engines are sealed", advice));
+    }
+    Ok(())
+}
+
+/// Lets this machine's engines log in as the trust anchor's user, and tests a signature. Uids
+/// are per machine, and only an admin can set them.
+fn ensure_anchor_login(
+    local: &LocalMachine,
+    password: Option<Secret>,
+    connection: &Connection,
+    context: &Context,
+) -> Result<(), CliError> {
+    let anchor = local.anchor(context);
+    let outcome = retry(context.timeout, || match authority::test_signature(&anchor) {
+        Err(error) if !error.is_refusal(RefusalCode::BadCredentials) => Err(error),
+        outcome => Ok(outcome.is_ok()),
+    });
+    if outcome? {
+        return Ok(());
+    }
+    local
+        .as_admin(password, connection, context, |cluster, admin| {
             anchor.ensure_user(cluster, admin, &cluster::list(admin)?)
         })
         .map_err(|error| {
             let advice = format!(
                 "run this command again, and type an admin's password, or add --user ADMIN \
-                 --password-file FILE. With a second factor or a quorum, first run hsm --user \
-                 ADMIN user set-peer-uid trust-anchor --peer-uid {} here",
+             --password-file FILE. With a second factor or a quorum, first run hsm --user \
+             ADMIN user set-peer-uid trust-anchor --peer-uid {} here",
                 local.engine_account.uid
             );
             let problem = format!("an admin must let this machine use the trust anchor: {error}");
             CliError::setup(error.exit_code(), problem, advice)
         })?;
-        retry(self.context.timeout, || authority::test_signature(&anchor))
-    }
+    retry(context.timeout, || authority::test_signature(&anchor))
 }
 
 /// Fails if this machine has keys or a role, other than from an earlier run with such a file.

@@ -12,11 +12,12 @@ use super::admission::Admission;
 use super::credentials::Credentials;
 use super::etcd::{self, Etcd, Version};
 use super::members::Members;
+use super::require_systemd;
 use super::store::{self, Standing, StoreLink};
-use super::{KeyCluster, require_systemd};
 use crate::account::Account;
 use crate::error::CliError;
 use crate::output::Output;
+use crate::setup::context::Context;
 use crate::setup::engines::Settings;
 use crate::setup::key_answers::Address;
 
@@ -40,53 +41,49 @@ pub(in crate::setup) struct ProvisionedMember {
     is_first: bool,
 }
 
-impl KeyCluster<'_> {
-    pub(in crate::setup) fn provision(
-        &self,
-        member: &ProvisionedMember,
-    ) -> Result<Output, CliError> {
-        let ProvisionedMember { address, peers, certificates, is_first } = member;
-        let context = self.context;
-        require_systemd()?;
-        let version = etcd::check_machine(address)?;
-        let link = StoreLink::prepare(&Account::ensure("hsm-engine", None, context)?, context)?;
-        let account = Account::ensure(etcd::NAME, None, context)?;
-        let credentials = Credentials::read(certificates, &account)?;
-        let etcd = Etcd::install(&credentials, context)?.with_endpoint(address.clone());
-        if *is_first {
-            etcd.found(address)?;
-        } else {
-            self.ensure_vote(&etcd, member, version)?;
-        }
-        // The addresses never change, so the link can fail over to the other members.
-        let endpoints: Vec<_> = std::iter::once(address).chain(peers).collect();
-        link.start(&credentials, &endpoints)?;
-        if !is_first && store::standing(&Settings::read()?)? != Standing::Shared {
-            context.note(link.share("join")?);
-        }
-        Ok(context.finish_with(format!("{address} is an etcd member"), None))
+pub(in crate::setup) fn run(
+    member: &ProvisionedMember,
+    context: &Context,
+) -> Result<Output, CliError> {
+    let ProvisionedMember { address, peers, certificates, is_first } = member;
+    require_systemd()?;
+    let version = etcd::check_machine(address)?;
+    let link = StoreLink::prepare(&Account::ensure("hsm-engine", None, context)?, context)?;
+    let account = Account::ensure(etcd::NAME, None, context)?;
+    let credentials = Credentials::read(certificates, &account)?;
+    let etcd = Etcd::install(&credentials, context)?.with_endpoint(address.clone());
+    if *is_first {
+        etcd.found(address)?;
+    } else {
+        ensure_vote(&etcd, member, version, context)?;
     }
+    // The addresses never change, so the link can fail over to the other members.
+    let endpoints: Vec<_> = std::iter::once(address).chain(peers).collect();
+    link.start(&credentials, &endpoints)?;
+    if !is_first && store::standing(&Settings::read()?)? != Standing::Shared {
+        context.note(link.share("join")?);
+    }
+    Ok(context.finish_with(format!("{address} is an etcd member"), None))
+}
 
-    /// Never starts a new cluster: the other machines may only be unreachable.
-    fn ensure_vote(
-        &self,
-        etcd: &Etcd<'_>,
-        member: &ProvisionedMember,
-        version: Version,
-    ) -> Result<(), CliError> {
-        let ProvisionedMember { address, peers, .. } = member;
-        let has_vote = |members: &Members| members.voters().contains(&address);
-        // An update must not depend on the other machines.
-        if etcd::has_data() && has_vote(&etcd.start()?) {
-            return Ok(());
-        }
-        let (admission, members) =
-            Admission::contact(address, peers, etcd.probe.clone(), self.context)?;
-        // A member that has just started may not have applied its promotion yet.
-        if etcd::has_data() && has_vote(&members) {
-            return Ok(());
-        }
-        admission.check(&members, version)?;
-        admission.complete(etcd)
+/// Never starts a new cluster: the other machines may only be unreachable.
+fn ensure_vote(
+    etcd: &Etcd<'_>,
+    member: &ProvisionedMember,
+    version: Version,
+    context: &Context,
+) -> Result<(), CliError> {
+    let ProvisionedMember { address, peers, .. } = member;
+    let has_vote = |members: &Members| members.voters().contains(&address);
+    // An update must not depend on the other machines.
+    if etcd::has_data() && has_vote(&etcd.start()?) {
+        return Ok(());
     }
+    let (admission, members) = Admission::contact(address, peers, etcd.probe.clone(), context)?;
+    // A member that has just started may not have applied its promotion yet.
+    if etcd::has_data() && has_vote(&members) {
+        return Ok(());
+    }
+    admission.check(&members, version)?;
+    admission.complete(etcd)
 }
