@@ -43,7 +43,7 @@ pub(super) struct Anchor<'a> {
 }
 
 impl Anchor<'_> {
-    pub(super) fn user() -> UserName {
+    fn user() -> UserName {
         NAME.parse().expect("a valid name")
     }
 

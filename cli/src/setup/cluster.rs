@@ -8,10 +8,9 @@ use keycore_client::{Error, Identity};
 use keycore_files::printable;
 use keycore_wire::{
     ActivateCluster, Attributes, BindDevice, ClusterState, ListDeviceKeys, ListDevices, Logout,
-    RefusalCode, Role, Secret, UserCreate, UserInfo, UserName, UserSetPeerUid,
+    RefusalCode, Role, Secret, TRUST_ANCHOR_USER, UserCreate, UserInfo, UserName, UserSetPeerUid,
 };
 
-use super::anchor::Anchor;
 use super::answers::{Answers, CA_USER, DEFAULT_ADMIN, Source};
 use super::context::Context;
 use super::join::Remote;
@@ -129,7 +128,7 @@ impl Cluster<'_> {
                     let problem = format!("the proxy's uid {uid} would log in as {other}");
                     return Err(refused(problem, format!("run {change} or --none")));
                 }
-                Some(_) if *other == Anchor::user() => {}
+                Some(_) if other.as_str() == TRUST_ANCHOR_USER => {}
                 Some(uid) => self.context.warn(format_args!(
                     "uid {uid} logs in as {other} without a password; if that is another program \
                      here: {change}"

@@ -6,11 +6,10 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use hsm_certs::DnsName;
-use keycore_wire::UserName;
+use keycore_wire::{TRUST_ANCHOR_USER, UserName};
 use serde::Deserialize;
 use toml::Table;
 
-use super::anchor::Anchor;
 use super::answers::{CA_USER, DEFAULT_ADMIN, UnsealAnswer, is_wildcard};
 use super::backups::{self, BackupRecipient};
 use super::cluster::PasswordUser;
@@ -178,7 +177,7 @@ fn ask(offers_tpm: bool) -> Result<String, CliError> {
 
 fn check_admin(name: &UserName) -> Result<(), String> {
     let is_proxy = proxy::configured_user().is_ok_and(|user| user == *name);
-    if is_proxy || *name == Anchor::user() || name.as_str() == CA_USER {
+    if is_proxy || [TRUST_ANCHOR_USER, CA_USER].contains(&name.as_str()) {
         return Err(format!("the admin can't be {name}, which is the name of a crypto user"));
     }
     Ok(())

@@ -118,7 +118,7 @@ fn share_store<'a>(local: &LocalMachine, context: &'a Context) -> Result<Etcd<'a
     let etcd = if etcd::has_data() { Etcd::open(context)? } else { first_member(local, context)? };
     etcd.found(&local.address)?;
     let link = StoreLink::prepare(&local.engine_account, context)?;
-    link.configure_engines(local)?;
+    link.configure_engines(&local.settings, &local.address)?;
     store::reload_engines(&local.settings)?;
     link.start(&etcd.credentials, &[&etcd::loopback()])?;
     link.share("publish")?;

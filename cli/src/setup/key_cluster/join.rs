@@ -69,7 +69,7 @@ pub(in crate::setup) fn join_machine(
     install_files(file, secret, context)?;
     let address = file.address.clone();
     let local = &LocalMachine { address, settings: Settings::read()?, engine_account };
-    link.configure_engines(local)?;
+    link.configure_engines(&local.settings, &local.address)?;
     local.settings.prepare_backups(&local.engine_account, context);
     let service = Service::engine(engine_program, &local.engine_account);
     engines::start(&service, &REQUIREMENTS, context)?;

@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use super::credentials::{CA, CERTIFICATE, Credentials, KEY};
 use super::members::{self, CLIENT_PORT};
-use super::{LocalMachine, etcd};
+use super::{etcd, retry};
 use crate::account::Account;
 use crate::error::CliError;
 use crate::setup::context::Context;
@@ -65,14 +65,18 @@ impl<'a> StoreLink<'a> {
     }
 
     /// Adds `[cluster]` to the engines' configuration, unless it has that table.
-    pub(super) fn configure_engines(&self, local: &LocalMachine) -> Result<(), CliError> {
+    pub(super) fn configure_engines(
+        &self,
+        settings: &Settings,
+        address: &Address,
+    ) -> Result<(), CliError> {
         let what = format!("[cluster] in {ENGINE_CONFIGURATION}");
-        if local.settings.has_cluster_table() {
+        if settings.has_cluster_table() {
             self.context.kept(what);
             return Ok(());
         }
-        let ports = local.settings.listen_tcp.iter().map(std::net::SocketAddr::port);
-        let advertised: Vec<_> = ports.map(|it| format!("tcp://{}:{it}", local.address)).collect();
+        let ports = settings.listen_tcp.iter().map(std::net::SocketAddr::port);
+        let advertised: Vec<_> = ports.map(|it| format!("tcp://{address}:{it}")).collect();
         // Dotted keys at the top are valid whatever follows, and capture no keys that are appended.
         let text = format!(
             "# Added by hsm setup for several key machines: see docs/key-machine.md\n\
@@ -155,7 +159,7 @@ pub(super) fn standing(settings: &Settings) -> Result<Standing, CliError> {
 
 /// Waits until the engines can make changes in the shared store.
 pub(super) fn await_contact(context: &Context) -> Result<(), CliError> {
-    super::retry(context.timeout, || match status()? {
+    retry(context.timeout, || match status()? {
         Status { standing: Standing::Shared, healthy: true } => Ok(()),
         _ => Err(CliError::setup(
             CliError::TEMPORARY,
