@@ -18,73 +18,38 @@ use crate::connection::Connection;
 use crate::error::CliError;
 use crate::output::Output;
 
-mod access_log;
-mod account;
-mod anchor;
-mod anchor_replacement;
-mod answers;
-mod backups;
-mod certificate;
-mod client_directory;
-mod clients;
-mod cluster;
+mod commands;
 mod context;
-mod device;
-mod device_commands;
-mod diagnostics;
-mod dns_helper;
-mod draft;
-mod engines;
-mod files;
-mod handshake;
-mod interview;
-mod join;
-mod join_file;
-mod key_answers;
-mod key_cluster;
-mod key_machine;
-mod link;
-mod listing;
-mod loopback;
-mod network;
-mod nginx;
-mod ports;
-mod program;
-mod proxy;
-mod recovery;
-mod restore;
-mod saved;
-mod service;
-mod trust;
-mod units;
-mod unseal;
-mod web_server;
+mod host;
+mod steps;
 
-pub(crate) use device_commands::{AddDevice, CheckDevice, WrapUnseal};
+pub(crate) use commands::device::{AddDevice, CheckDevice, WrapUnseal};
 
-use anchor::Anchor;
-use answers::{Answers, NO_IMPORT_INTO_DEVICE, SAVED_ANSWERS, Source, UnsealAnswer};
-use clients::Clients;
-use cluster::{Cluster, Location};
+use commands::provision::{self, ProvisionedMember};
+use commands::remove_machine::{self, WithoutMajority};
+use commands::restore::Restore;
+use commands::{add_machine, join_machine, list};
 use context::Context;
-use device::{NewDevice, Variable};
-use engines::{Requirements, Settings};
-use join::Remote;
-use join_file::JoinFile;
-use key_answers::{Address, KeyAnswers, SAVED_KEY_ANSWERS};
-use key_cluster::add;
-use key_cluster::join::join_machine;
-use key_cluster::machine_file::MachineFile;
-use key_cluster::provisioned::{self, ProvisionedMember};
-use key_cluster::remove::{self, WithoutMajority};
-use key_machine::KeyMachine;
-use link::Link;
-use proxy::Proxy;
-use restore::Restore;
-use service::{PROXY_CONFIGURATION, Service};
-use trust::Owners;
-use unseal::AutoUnseal;
-use web_server::WebServer;
+use host::service::{PROXY_CONFIGURATION, Service};
+use host::trust::Owners;
+use host::{files, program};
+use steps::anchor_replacement;
+use steps::answers::interview;
+use steps::answers::key_machine::{self, Address, KeyAnswers, SAVED_KEY_ANSWERS};
+use steps::answers::site::{Answers, NO_IMPORT_INTO_DEVICE, SAVED_ANSWERS, Source, UnsealAnswer};
+use steps::cluster::{self, Cluster, Location};
+use steps::engines::device::{NewDevice, Variable};
+use steps::engines::link::Link;
+use steps::engines::unseal::{self, AutoUnseal};
+use steps::engines::{self, Requirements, Settings, network};
+use steps::key_cluster::machine_file::MachineFile;
+use steps::key_machine::anchor::{self, Anchor};
+use steps::key_machine::clients::{self, Clients};
+use steps::key_machine::{KeyMachine, client_directory};
+use steps::proxy::web_server::WebServer;
+use steps::proxy::{Proxy, certificate, loopback};
+use steps::remote::join_file::JoinFile;
+use steps::remote::{self, Remote};
 
 const LOCK: &str = "/run/hsm-setup.lock";
 
@@ -322,13 +287,13 @@ impl Command<'_> {
             Self::Restore(restore) => restore.run(connection, context),
             Self::AddProxy { name, out } => add_proxy(name, out, context),
             Self::RemoveProxy { name } => remove_proxy(name, context),
-            Self::List => listing::run(context),
-            Self::AddMachine { address, out } => add::run(address, out, context),
-            Self::JoinMachine { path, text } => join_machine(path, &text, connection, context),
+            Self::List => list::run(context),
+            Self::AddMachine { address, out } => add_machine::run(address, out, context),
+            Self::JoinMachine { path, text } => join_machine::run(path, &text, connection, context),
             Self::RemoveMachine { address, without_majority } => {
-                remove::run(address, without_majority, connection, context)
+                remove_machine::run(address, without_majority, connection, context)
             }
-            Self::Provision(member) => provisioned::run(member, context),
+            Self::Provision(member) => provision::run(member, context),
         }
     }
 }
@@ -539,12 +504,12 @@ fn web_machine(
     // The proxy's unit names the engines' group.
     let (_, account) = ensure_accounts(&answers, context)?;
     if let Some((_, file)) = join {
-        join::install(file, &account, context)?;
+        remote::install(file, &account, context)?;
     }
     if proxy.uses_other_engines(remote) {
         return Err(proxy.missing_table());
     }
-    join::disable_local_engines(context)?;
+    remote::disable_local_engines(context)?;
     remote.warn_of_unused_password(context);
     certificate::ensure(&cluster, &account, &answers, None, context)?;
     let url = proxy.ensure(&Service::proxy(program, &account), context)?;

@@ -11,23 +11,23 @@ use serde_json::json;
 use crate::error::CliError;
 use crate::output::Output;
 
-pub(super) struct Context {
+pub(crate) struct Context {
     /// The limit for each reply of an engine, and for each wait for a service.
-    pub(super) timeout: Duration,
+    pub(crate) timeout: Duration,
     /// Each line is printed immediately, because a later step may fail, and is saved here for
     /// `--output json`.
     lines: Mutex<Vec<(&'static str, String)>>,
 }
 
 impl Context {
-    pub(super) fn new(timeout: Duration) -> Self {
+    pub(crate) fn new(timeout: Duration) -> Self {
         Self { timeout, lines: Mutex::default() }
     }
 
     /// Records the outcome of a request that creates something. The refusal `exists` counts as
     /// success, because an engine may execute the last request of a killed run after this run has
     /// checked.
-    pub(super) fn record_creation<T>(
+    pub(crate) fn record_creation<T>(
         &self,
         exists: RefusalCode,
         outcome: Result<T, keycore_client::Error>,
@@ -41,29 +41,29 @@ impl Context {
         Ok(())
     }
 
-    pub(super) fn created(&self, what: impl Display) {
+    pub(crate) fn created(&self, what: impl Display) {
         self.add("made", what.to_string());
     }
 
-    pub(super) fn kept(&self, what: impl Display) {
+    pub(crate) fn kept(&self, what: impl Display) {
         self.add("kept", what.to_string());
     }
 
     /// Prints information that needs no action, such as the result of a measurement.
-    pub(super) fn note(&self, what: impl Display) {
+    pub(crate) fn note(&self, what: impl Display) {
         self.add("note", what.to_string());
     }
 
-    pub(super) fn warn(&self, what: impl Display) {
+    pub(crate) fn warn(&self, what: impl Display) {
         self.add("warning", what.to_string());
     }
 
-    pub(super) fn finish(&self, url: &str) -> Output {
+    pub(crate) fn finish(&self, url: &str) -> Output {
         self.finish_with(format!("serving {url}"), Some(url))
     }
 
     /// Like [`Self::finish`], with another text. `url` is that of the first working site.
-    pub(super) fn finish_with(&self, text: String, url: Option<&str>) -> Output {
+    pub(crate) fn finish_with(&self, text: String, url: Option<&str>) -> Output {
         let lines = self.lines();
         let [made, kept, warnings] = ["made", "kept", "warning"].map(|wanted| {
             let chosen = lines.iter().filter(|(kind, _)| *kind == wanted);

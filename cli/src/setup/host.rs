@@ -1,0 +1,9 @@
+//! Everything that touches this machine: files, accounts, units and ports.
+
+mod account;
+pub(crate) mod files;
+pub(crate) mod ports;
+pub(crate) mod program;
+pub(crate) mod service;
+pub(crate) mod trust;
+pub(crate) mod units;

@@ -1,0 +1,6 @@
+//! The operator's answers, from a file or from the terminal.
+
+pub(crate) mod interview;
+pub(crate) mod key_machine;
+mod nginx;
+pub(crate) mod site;

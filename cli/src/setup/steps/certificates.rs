@@ -1,0 +1,3 @@
+//! Keys and certificates, for the sites and for the CAs of a key machine.
+
+pub(crate) mod handshake;
