@@ -9,9 +9,11 @@ use crate::error::CliError;
 use crate::output::Output;
 use crate::setup::context::Context;
 use crate::setup::host::files;
-use crate::setup::host::service::ENGINE_CONFIGURATION;
+use crate::setup::host::paths::{ENGINE_CONFIGURATION, SAVED_KEY_ANSWERS};
 use crate::setup::host::trust::Kind;
-use crate::setup::steps::answers::key_machine::{Address, KeyAnswers, SAVED_KEY_ANSWERS};
+use crate::setup::steps::answers::address::Address;
+use crate::setup::steps::answers::key_machine::KeyAnswers;
+use crate::setup::steps::certificates::pem::read_chain;
 use crate::setup::steps::engines;
 use crate::setup::steps::key_cluster::credentials::Credentials;
 use crate::setup::steps::key_cluster::etcd::{self, Etcd};
@@ -21,7 +23,6 @@ use crate::setup::steps::key_cluster::store::{self, Standing, StoreLink};
 use crate::setup::steps::key_cluster::{LocalMachine, authority, finish};
 use crate::setup::steps::key_machine::clients::{Clients, not_a_key_machine};
 use crate::setup::steps::key_machine::{PASSWORD_FILE, anchor};
-use crate::setup::steps::proxy::certificate::read_chain;
 use crate::{file, password};
 
 pub(crate) fn run(address: &Address, out: &Path, context: &Context) -> Result<Output, CliError> {

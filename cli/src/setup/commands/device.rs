@@ -13,11 +13,11 @@ use crate::error::CliError;
 use crate::output::{Format, Output};
 use crate::password;
 use crate::setup::context::Context;
+use crate::setup::host::lock::{begin, require_root};
 use crate::setup::host::program::output_with_input;
-use crate::setup::steps::engines::Settings;
 use crate::setup::steps::engines::device::{NewDevice, Variable};
 use crate::setup::steps::engines::link::{Link, messages};
-use crate::setup::{begin, require_root};
+use crate::setup::steps::engines::settings::Settings;
 
 #[derive(Args)]
 pub(crate) struct AddDevice {

@@ -8,11 +8,13 @@ use crate::cluster::{contact_name, machine_state};
 use crate::error::CliError;
 use crate::output::Output;
 use crate::setup::context::Context;
-use crate::setup::on_key_machine;
-use crate::setup::steps::answers::key_machine::{KeyAnswers, SAVED_KEY_ANSWERS};
-use crate::setup::steps::engines::Settings;
+use crate::setup::host::paths::SAVED_KEY_ANSWERS;
+use crate::setup::steps::answers::key_machine::KeyAnswers;
+use crate::setup::steps::client_list;
+use crate::setup::steps::engines::settings::Settings;
 use crate::setup::steps::key_machine::anchor::Anchor;
-use crate::setup::steps::key_machine::clients::{self, Clients};
+use crate::setup::steps::key_machine::clients::Clients;
+use crate::setup::steps::key_machine::on_key_machine;
 
 pub(crate) fn run(context: &Context) -> Result<Output, CliError> {
     on_key_machine(context, list)
@@ -41,10 +43,10 @@ fn list(settings: &Settings, anchor: &Anchor<'_>) -> Result<Output, CliError> {
     for (address, state) in &rows {
         text += &format!("  {address:width$}  {state}\n");
     }
-    text += &clients::summary(&web_machines);
+    text += &client_list::summary(&web_machines);
     let key_machines: Vec<_> =
         rows.iter().map(|(address, state)| json!({ "address": address, "state": state })).collect();
-    let proxies = clients::admitted_names(&web_machines);
+    let proxies = client_list::admitted_names(&web_machines);
     Ok(Output::new(text, json!({ "key_machines": key_machines, "proxies": proxies })))
 }
 

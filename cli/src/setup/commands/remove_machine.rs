@@ -9,11 +9,12 @@ use crate::connection::Connection;
 use crate::error::CliError;
 use crate::output::Output;
 use crate::setup::context::Context;
-use crate::setup::steps::answers::key_machine::Address;
+use crate::setup::steps::answers::address::Address;
 use crate::setup::steps::key_cluster::etcd::{self, Etcd, etcdctl};
 use crate::setup::steps::key_cluster::members::{Member, Members};
 use crate::setup::steps::key_cluster::probe::Probe;
-use crate::setup::steps::key_cluster::{LocalMachine, finish, retry, store};
+use crate::setup::steps::key_cluster::retry::retry;
+use crate::setup::steps::key_cluster::{LocalMachine, finish, store};
 use crate::{machines, prompt};
 
 /// The engines forget a machine only after it has been silent for this long.

@@ -13,19 +13,22 @@ use crate::error::CliError;
 use crate::output::{Output, timestamp};
 use crate::setup::context::Context;
 use crate::setup::host::files;
+use crate::setup::host::paths::{ENGINE_CONFIGURATION, PROXY_CONFIGURATION, SAVED_KEY_ANSWERS};
 use crate::setup::host::program::{self, command, has_systemd, run};
-use crate::setup::host::service::{ENGINE_CONFIGURATION, PROXY_CONFIGURATION, Service};
+use crate::setup::host::service::Service;
 use crate::setup::host::trust::{Kind, Owners};
-use crate::setup::steps::answers::key_machine::{KeyAnswers, SAVED_KEY_ANSWERS};
+use crate::setup::steps::answers::key_machine::KeyAnswers;
 use crate::setup::steps::cluster::{Cluster, Location};
+use crate::setup::steps::engine_options::EngineOptions;
 use crate::setup::steps::engines::link::Link;
-use crate::setup::steps::engines::{self, Engines, Requirements, Settings, network, unseal};
+use crate::setup::steps::engines::settings::Settings;
+use crate::setup::steps::engines::{self, Engines, Requirements, network, unseal};
 use crate::setup::steps::key_machine::anchor::Anchor;
-use crate::setup::steps::key_machine::clients::{self, Clients};
+use crate::setup::steps::key_machine::clients::Clients;
 use crate::setup::steps::key_machine::{self, KeyMachine};
-use crate::setup::steps::proxy;
+use crate::setup::steps::remote::check_may_hold_keys;
 use crate::setup::steps::saved::Archive;
-use crate::setup::{EngineOptions, check_may_hold_keys};
+use crate::setup::steps::{client_list, proxy, proxy_config};
 
 /// The options of a restore.
 pub(crate) struct Restore<'a> {
@@ -135,7 +138,7 @@ impl Restore<'_> {
 
         let proxy_user = match self.is_key_machine {
             true => key_machine::proxy_user(&engines.sockets, context)?,
-            false => proxy::configured_user()?,
+            false => proxy_config::configured_user()?,
         };
         let cluster = Cluster {
             location: Location::Local { sockets: &engines.sockets, proxy_account },
@@ -165,7 +168,7 @@ impl Restore<'_> {
             let web_machines = Clients::open(&engines.settings, &anchor)?.ensure_recorded()?;
             context.warn(format_args!(
                 "{}. Run hsm setup --remove-proxy for any that you removed after the backup",
-                clients::summary(&web_machines)
+                client_list::summary(&web_machines)
             ));
             listening = key_machine::await_ports(&engine_service, &answers, &cluster)?;
         }

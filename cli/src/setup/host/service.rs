@@ -12,14 +12,12 @@ use keycore_wire::DeviceName;
 use rustix::process::{Resource, Rlimit, setrlimit};
 use rustix::thread::{CapabilitySet, capability_is_in_bounding_set};
 
+use super::paths::{ENGINE_CONFIGURATION, PROXY_CONFIGURATION};
 use super::program::{command, has_systemd, query, run};
 use super::{files, units};
 use crate::account::Account;
 use crate::error::CliError;
 use crate::setup::context::Context;
-
-pub(crate) const ENGINE_CONFIGURATION: &str = "/etc/hsm-engine/engine.toml";
-pub(crate) const PROXY_CONFIGURATION: &str = "/etc/hsm-proxy/hsm-proxy.toml";
 
 /// The initial and the maximum interval between probes of a starting service.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(50);

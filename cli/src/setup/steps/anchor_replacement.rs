@@ -6,8 +6,9 @@
 use hsm_certs::{Certificate, to_pem};
 use keycore_wire::{AddClusterCertificate, KeyAlgorithm, RefusalCode, SetClusterCertificate};
 
+use super::client_list;
 use super::key_machine::KeyMachine;
-use super::key_machine::clients::{self, Clients};
+use super::key_machine::clients::Clients;
 use crate::error::CliError;
 use crate::setup::context::Context;
 use crate::setup::host::files;
@@ -52,8 +53,11 @@ fn try_advance(machine: &KeyMachine<'_>, clients: &Clients<'_>) -> Result<(), Cl
         let text = "While this file exists, hsm setup --engines-only replaces a P-256 anchor.\n";
         return files::replace(ANNOUNCED.as_ref(), text.as_bytes(), files::PUBLIC);
     }
-    let waiting =
-        if is_old { clients::admitted_names(&list) } else { clients::with_previous_anchor(&list) };
+    let waiting = if is_old {
+        client_list::admitted_names(&list)
+    } else {
+        client_list::with_previous_anchor(&list)
+    };
     if is_old || waiting.is_empty() {
         clients.check_all_are_current()?;
         anchor.context.note("replacing the P-256 trust anchor, which rules out a rollback");

@@ -7,27 +7,25 @@ use keycore_client::blocking::Client;
 use keycore_client::{Error, Identity};
 use keycore_files::printable;
 use keycore_wire::{
-    ActivateCluster, Attributes, BindDevice, ClusterState, ListDeviceKeys, ListDevices, Logout,
+    ActivateCluster, Attributes, BindDevice, ClusterState, ListDeviceKeys, ListDevices,
     RefusalCode, Role, Secret, TRUST_ANCHOR_USER, UserCreate, UserInfo, UserName, UserSetPeerUid,
 };
 
-use super::answers::site::{Answers, CA_USER, DEFAULT_ADMIN, Source};
+use super::answers::password_user::PasswordUser;
+use super::answers::site::{Answers, CA_USER, DEFAULT_ADMIN};
 use super::engines;
 use super::engines::link::Link;
-use super::proxy::web_server;
 use super::remote::Remote;
+use super::session::{Session, with_session};
 use crate::account::Account;
 use crate::connection::list_users;
 use crate::error::CliError;
 use crate::idempotency::idempotency_key;
 use crate::output::eprint;
-use crate::password::{self, NewPassword};
+use crate::password;
 use crate::setup::context::Context;
 use crate::setup::host::files;
-use crate::setup::host::trust::Kind;
-
-/// A connection that is logged in. In a cell, because rcgen signs through shared references.
-pub(crate) type Session = RefCell<Client>;
+use crate::setup::host::paths::WEB_SERVER_PASSWORD;
 
 /// The location of the engines, which decides how the proxy logs in.
 #[derive(Clone, Copy)]
@@ -314,7 +312,7 @@ impl Cluster<'_> {
         let name = self.proxy_user;
         match users.iter().find(|user| user.name == *name) {
             None if answers.web_server.is_some() => {
-                let file = Some(Path::new(web_server::PASSWORD_FILE));
+                let file = Some(Path::new(WEB_SERVER_PASSWORD));
                 let user = PasswordUser { name: name.clone(), file, setting: "web-server" };
                 self.create(admin, name, Some(user.new_password(self.context)?), Some(uid))
             }
@@ -352,63 +350,6 @@ impl Cluster<'_> {
     }
 }
 
-/// A user who logs in with a password.
-pub(crate) struct PasswordUser<'a> {
-    pub(crate) name: UserName,
-    file: Option<&'a Path>,
-    /// The key in the answers file that names the password file.
-    setting: &'static str,
-}
-
-impl<'a> PasswordUser<'a> {
-    pub(crate) fn new(name: UserName, file: Option<&'a Path>, setting: &'static str) -> Self {
-        Self { name, file, setting }
-    }
-
-    fn admin(answers: &'a Answers) -> Self {
-        let file = answers.admin_password_file.as_deref();
-        Self { name: answers.admin.clone(), file, setting: "admin-password-file" }
-    }
-
-    /// Returns the owner of the private CA's key, if the site uses that CA.
-    pub(crate) fn ca(answers: &'a Answers) -> Option<Self> {
-        let Source::OwnCa { password_file } = &answers.source else { return None };
-        Some(Self::ca_with_file(password_file.as_deref()))
-    }
-
-    pub(crate) fn ca_with_file(file: Option<&'a Path>) -> Self {
-        Self::new(CA_USER.parse().expect("a valid name"), file, "ca-password-file")
-    }
-
-    pub(crate) fn password(&self) -> Result<Secret, CliError> {
-        match password::from_file_or_fd(self.trusted_file()?, None)? {
-            Some(password) => Ok(password),
-            None => password::prompt(&format!("Password of {}: ", self.name))
-                .map_err(|failure| self.with_advice(failure)),
-        }
-    }
-
-    /// Returns a new password. A generated one is saved before it is used, so that it can't be
-    /// lost.
-    pub(crate) fn new_password(&self, context: &Context) -> Result<Secret, CliError> {
-        if let Some(path) = self.file {
-            files::ensure(path, files::PRIVATE, context, files::random_secret)?;
-        }
-        let read = NewPassword::from_file_or_prompt(self.trusted_file()?).read(self.name.as_str());
-        read.map_err(|failure| self.with_advice(failure))
-    }
-
-    fn trusted_file(&self) -> Result<Option<&'a Path>, CliError> {
-        self.file.map(|path| files::trusted(path, Kind::Secret)).transpose()
-    }
-
-    /// Replaces the advice for a missing terminal, which names options of other commands.
-    fn with_advice(&self, failure: CliError) -> CliError {
-        let CliError::NotLoggedIn { problem, .. } = failure else { return failure };
-        CliError::NotLoggedIn { problem, advice: format!("add `{}` to the answers", self.setting) }
-    }
-}
-
 /// Fails if the admin would have the name of a crypto user.
 pub(crate) fn check_admin_name(answers: &Answers, proxy_user: &UserName) -> Result<(), CliError> {
     let admin = &answers.admin;
@@ -417,20 +358,6 @@ pub(crate) fn check_admin_name(answers: &Answers, proxy_user: &UserName) -> Resu
         return Err(CliError::setup(CliError::USAGE, problem, answers.advice()));
     }
     Ok(())
-}
-
-/// Runs `work` with a client that has logged in, and then logs out.
-fn with_session<T>(
-    client: Client,
-    work: impl FnOnce(&Session) -> Result<T, CliError>,
-) -> Result<T, CliError> {
-    let session = RefCell::new(client);
-    let outcome = work(&session);
-    if !outcome.as_ref().is_err_and(CliError::is_lost_connection) {
-        // Ignore errors: the session expires anyway.
-        let _ = session.borrow_mut().call(&Logout);
-    }
-    outcome
 }
 
 pub(crate) fn list(session: &Session) -> Result<Vec<UserInfo>, CliError> {

@@ -1,25 +1,20 @@
 //! Section 2 of `docs/operations.md`: configures and starts the engines.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use keycore_client::blocking::Client;
-use keycore_client::{Endpoint, SOCKET_DIRECTORY, sockets_in};
+use keycore_client::{Endpoint, sockets_in};
 use keycore_files::Resources;
-use keycore_wire::{ClusterState, DeviceName, InitializeBy, InitializeCluster, RefusalCode};
-use serde::Deserialize;
-use toml::Spanned;
+use keycore_wire::{ClusterState, InitializeBy, InitializeCluster, RefusalCode};
 
-use super::answers::key_machine::SAVED_KEY_ANSWERS;
 use crate::account::Account;
 use crate::error::CliError;
 use crate::setup::context::Context;
 use crate::setup::host::files;
-use crate::setup::host::program::{
-    RETRY_ADVICE, command, has_credentials, has_systemd, query, run,
-};
-use crate::setup::host::service::{ENGINE_CONFIGURATION, Service};
+use crate::setup::host::paths::SAVED_KEY_ANSWERS;
+use crate::setup::host::program::{RETRY_ADVICE, command, has_credentials, run};
+use crate::setup::host::service::Service;
 use crate::setup::host::trust::Kind;
 
 pub(crate) mod backups;
@@ -27,18 +22,13 @@ pub(crate) mod device;
 pub(crate) mod link;
 pub(crate) mod network;
 mod recovery;
+pub(crate) mod settings;
 pub(crate) mod unseal;
 
 use backups::BackupRecipient;
 use link::Link;
+use settings::{DEFAULT_REPLICAS, STATE_DIRECTORY, Settings, UNSEAL_FILE};
 use unseal::AutoUnseal;
-
-/// The file from which the systemd unit loads the unseal secret.
-const UNSEAL_FILE: &str = "/etc/hsm-engine/unseal";
-
-const STATE_DIRECTORY: &str = "/var/lib/hsm-engine";
-
-const DEFAULT_REPLICAS: u64 = 2;
 
 /// Bounds for each replica's audit log limit in a new configuration, in MiB.
 const MIN_AUDIT_MIB: u64 = 256;
@@ -230,160 +220,7 @@ pub(crate) fn connect(directory: &Path, timeout: Duration) -> Result<Client, Cli
     Ok(Client::connect(&endpoints, timeout)?)
 }
 
-/// Returns whether a unit, including its drop-ins, loads the secret from somewhere other than
-/// [`UNSEAL_FILE`]. A secret generated there would be unused, yet setup would ask the operator to
-/// back it up.
-fn has_other_secret(unit: &str) -> bool {
-    let settings = unit.lines().filter_map(|line| line.split_once('='));
-    let mut sources =
-        settings.map(|(key, value)| (key.trim(), value.trim())).filter(|&(key, value)| {
-            matches!(key, "LoadCredential" | "LoadCredentialEncrypted" | "SetCredentialEncrypted")
-                && value.split(':').next() == Some("unseal")
-        });
-    sources
-        .next_back()
-        .is_some_and(|last| last != ("LoadCredential", &format!("unseal:{UNSEAL_FILE}")))
-}
-
-/// The settings that setup depends on. `hsm-engine check` validates the whole file.
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "kebab-case")]
-pub(crate) struct Settings {
-    state_dir: Option<PathBuf>,
-    pub(crate) socket_dir: Option<PathBuf>,
-    replicas: Option<u64>,
-    socket_access: String,
-    pub(crate) allow_uids: Option<Spanned<Vec<u32>>>,
-    pub(crate) listen_tcp: Vec<SocketAddr>,
-    pub(crate) allow_clients: Option<PathBuf>,
-    unseal: String,
-    unseal_file: Option<PathBuf>,
-    pub(crate) cluster: Option<ClusterSettings>,
-    audit_retention: toml::Table,
-    pub(crate) device: Vec<DeviceSettings>,
-    backup: BackupSettings,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct BackupSettings {
-    directory: Option<PathBuf>,
-    every: String,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) struct ClusterSettings {
-    pub(crate) link_uid: Option<Spanned<u32>>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) struct DeviceSettings {
-    name: DeviceName,
-    pub(crate) link_uid: Option<Spanned<u32>>,
-}
-
 impl Settings {
-    /// Reads the configuration, or returns the defaults if there is none.
-    pub(crate) fn read() -> Result<Self, CliError> {
-        let path = Path::new(ENGINE_CONFIGURATION);
-        if files::exists(path) { files::read_toml(path) } else { Ok(Self::default()) }
-    }
-
-    fn allowed_uids(&self) -> &[u32] {
-        self.allow_uids.as_ref().map_or(&[], |uids| uids.get_ref())
-    }
-
-    pub(crate) fn replicas(&self) -> u64 {
-        self.replicas.unwrap_or(DEFAULT_REPLICAS)
-    }
-
-    pub(crate) fn sockets(&self) -> &Path {
-        self.socket_dir.as_deref().unwrap_or(Path::new(SOCKET_DIRECTORY))
-    }
-
-    pub(crate) fn has_custodians(&self) -> bool {
-        self.unseal == "custodians"
-    }
-
-    pub(crate) fn has_device(&self, name: &DeviceName) -> bool {
-        self.device.iter().any(|device| device.name == *name)
-    }
-
-    /// Checks that setup can use `method`. It does not change the method of existing engines.
-    pub(crate) fn check_unseal(
-        &self,
-        method: AutoUnseal,
-        recovery_dir: Option<&Path>,
-    ) -> Result<(), CliError> {
-        let has_store = self.has_store();
-        let (is_configured, conflicts) = match method {
-            AutoUnseal::Tpm => (unseal::has_tpm_credential(), self.starts_sealed()),
-            AutoUnseal::Device => (self.has_device_unseal(), self.has_custodians()),
-        };
-        if conflicts || self.unseal_file.is_some() || (has_store && !is_configured) {
-            return Err(CliError::setup(
-                CliError::REFUSED,
-                "--unseal is for new engines, and these already have another unseal method",
-                "omit it, or change the method as in docs/auto-unseal.md",
-            ));
-        }
-        if has_store { Ok(()) } else { method.check(recovery_dir) }
-    }
-
-    /// Returns the devices whose links setup starts. An operator who has configured a link
-    /// elsewhere also starts it.
-    pub(crate) fn local_devices(&self) -> impl Iterator<Item = &DeviceName> {
-        self.device.iter().map(|device| &device.name).filter(|name| Link::is_configured(name))
-    }
-
-    /// Returns the paths that a restore creates again: the store, and everything that unseals it.
-    pub(crate) fn replaced_by_restore(&self) -> Vec<PathBuf> {
-        let fixed = [UNSEAL_FILE, unseal::CREDENTIAL, unseal::DROP_IN].map(PathBuf::from);
-        let wrapped = self.device.iter().map(|device| link::file_of(&device.name, "unseal"));
-        let state = self.state_directory().to_owned();
-        fixed.into_iter().chain(wrapped).chain(self.unseal_file.clone()).chain([state]).collect()
-    }
-
-    /// Creates the directory for backups on a restored machine, and warns if that fails.
-    pub(crate) fn prepare_backups(&self, engine: &Account, context: &Context) {
-        let Some(directory) = &self.backup.directory else { return };
-        if directory.starts_with(self.state_directory()) || files::exists(directory) {
-            return;
-        }
-        let path = directory.display();
-        let unit =
-            if has_systemd() { ", and that the unit has ReadWritePaths= for it" } else { "" };
-        match engine.ensure_directory(directory, 0o700) {
-            Ok(()) => context.warn(format_args!(
-                "created {path} for backups: check that no volume has to be mounted there{unit}"
-            )),
-            Err(error) => context.warn(format_args!("backups will fail: {error}")),
-        }
-    }
-
-    pub(crate) fn has_store(&self) -> bool {
-        files::exists(&self.state_directory().join("store.db"))
-    }
-
-    pub(crate) fn has_cluster_table(&self) -> bool {
-        self.cluster.is_some()
-    }
-
-    pub(crate) fn state_directory(&self) -> &Path {
-        self.state_dir.as_deref().unwrap_or(Path::new(STATE_DIRECTORY))
-    }
-
-    pub(crate) fn has_device_unseal(&self) -> bool {
-        self.unseal == "device"
-    }
-
-    /// Returns whether the engines start without an unseal secret.
-    pub(crate) fn starts_sealed(&self) -> bool {
-        self.has_custodians() || self.has_device_unseal()
-    }
-
     /// Returns the table that is missing for the engines to accept the link.
     fn missing_table(&self, requirements: &Requirements<'_>) -> String {
         let link = requirements.link.filter(|link| !self.has_device(&link.name));
@@ -419,17 +256,6 @@ impl Settings {
             lines += &format!("unseal-file = \"{UNSEAL_FILE}\"\n");
         }
         lines
-    }
-
-    /// Returns the file with the unseal secret, unless the unit loads that from elsewhere.
-    pub(crate) fn secret_file(&self) -> Option<&Path> {
-        if let Some(path) = &self.unseal_file {
-            return Some(path);
-        }
-        // systemctl can't show the drop-in of a unit that is not installed yet.
-        let is_elsewhere = query("systemctl", &["cat", "hsm-engine.service"])
-            .map_or_else(unseal::has_tpm_drop_in, |unit| has_other_secret(&unit));
-        (!is_elsewhere).then_some(Path::new(UNSEAL_FILE))
     }
 
     fn ensure_secret(
@@ -508,21 +334,6 @@ mod tests {
             let settings: Settings = toml::from_str(&lines).unwrap();
             assert_eq!(settings.replicas, replicas);
             assert_eq!(settings.audit_retention["mib"].as_integer(), Some(mib));
-        }
-    }
-
-    #[test]
-    fn the_last_source_of_the_secret_in_a_unit_counts() {
-        let shipped = include_str!("../../../../docs/systemd/hsm-engine.service");
-        for (drop_in, expected) in [
-            ("", false),
-            ("# LoadCredentialEncrypted=unseal:/etc/unseal.cred", false),
-            ("LoadCredential=other:/etc/other", false),
-            ("LoadCredential=\nLoadCredentialEncrypted = unseal:/etc/unseal.cred", true),
-            ("LoadCredential=unseal:/media/key/unseal", true),
-            ("LoadCredential=unseal", true),
-        ] {
-            assert_eq!(has_other_secret(&format!("{shipped}\n{drop_in}")), expected, "{drop_in}");
         }
     }
 }

@@ -1,24 +1,24 @@
-//! Several key machines, each with one etcd member: `hsm setup --add-machine`, `--join` and
-//! `--remove-machine`. See `docs/key-machine.md`.
+//! Several key machines, each with one etcd member. See `docs/key-machine.md`.
 //!
 //! etcd decides who is a member, and whether there is a majority. Setup only asks it for changes.
 
-use std::time::Duration;
-
 use keycore_wire::Secret;
 
-use super::answers::key_machine::{Address, KeyAnswers, SAVED_KEY_ANSWERS};
-use super::cluster::{Cluster, Location, Session};
-use super::engines::Settings;
+use super::answers::address::Address;
+use super::answers::key_machine::KeyAnswers;
+use super::cluster::{Cluster, Location};
+use super::engines::settings::Settings;
 use super::key_machine::anchor::Anchor;
 use super::key_machine::clients::not_a_key_machine;
-use super::proxy;
+use super::proxy_config;
+use super::session::Session;
 use crate::account::Account;
 use crate::connection::Connection;
 use crate::error::CliError;
 use crate::output::Output;
 use crate::setup::context::Context;
 use crate::setup::host::files;
+use crate::setup::host::paths::SAVED_KEY_ANSWERS;
 use crate::setup::host::program::has_systemd;
 use crate::setup::host::trust::Kind;
 
@@ -29,6 +29,7 @@ pub(crate) mod etcd;
 pub(crate) mod machine_file;
 pub(crate) mod members;
 pub(crate) mod probe;
+pub(crate) mod retry;
 pub(crate) mod store;
 
 use members::Members;
@@ -77,7 +78,7 @@ impl LocalMachine {
         let password = given.map_or_else(|| connection.password(&admin.name), Ok)?;
         let cluster = Cluster {
             location: Location::Local { sockets: self.settings.sockets(), proxy_account: None },
-            proxy_user: &proxy::configured_user()?,
+            proxy_user: &proxy_config::configured_user()?,
             link: None,
             context,
         };
@@ -111,19 +112,4 @@ pub(crate) fn require_systemd() -> Result<(), CliError> {
     }
     let problem = "setup runs several key machines only with systemd";
     Err(CliError::setup(CliError::REFUSED, problem, "follow docs/machines.md instead"))
-}
-
-/// Calls `attempt` until it succeeds. After `timeout`, returns its last error.
-pub(crate) fn retry<T, E>(
-    timeout: Duration,
-    mut attempt: impl FnMut() -> Result<T, E>,
-) -> Result<T, E> {
-    const PAUSE: Duration = Duration::from_millis(500);
-    let deadline = std::time::Instant::now() + timeout;
-    loop {
-        match attempt() {
-            Err(_) if std::time::Instant::now() < deadline => std::thread::sleep(PAUSE),
-            outcome => return outcome,
-        }
-    }
 }

@@ -1,5 +1,4 @@
-//! `hsm setup --engines-only`: the users and certificates of a machine that only holds the keys.
-//! See `docs/key-machine.md`.
+//! The users and certificates of a machine that only holds the keys. See `docs/key-machine.md`.
 
 use std::path::Path;
 
@@ -9,10 +8,15 @@ use keycore_wire::{
 };
 
 use super::answers::key_machine::KeyAnswers;
-use super::cluster::{self, Cluster, PasswordUser, Session};
-use super::engines::{self, Settings, network};
-use super::proxy;
+use super::answers::password_user::PasswordUser;
+use super::cluster::{self, Cluster};
+use super::engines::settings::Settings;
+use super::engines::{self, network};
+use super::session::Session;
+use super::{client_list, proxy_config};
+use crate::account::Account;
 use crate::error::CliError;
+use crate::output::Output;
 use crate::setup::context::Context;
 use crate::setup::host::service::Service;
 
@@ -103,9 +107,9 @@ impl KeyMachine<'_> {
 pub(crate) fn proxy_user(sockets: &Path, context: &Context) -> Result<UserName, CliError> {
     let mut client = engines::connect(sockets, context.timeout)?;
     if client.hello().state != ClusterState::Active {
-        return proxy::configured_user();
+        return proxy_config::configured_user();
     }
-    clients::proxy_user(&clients::list(&mut client)?)
+    client_list::proxy_user(&client_list::list(&mut client)?)
 }
 
 /// Waits until every replica listens on its port, and returns a line that names them.
@@ -136,4 +140,16 @@ pub(crate) fn await_listeners(
 
 fn find<'a>(users: &'a [UserInfo], name: &UserName) -> Option<&'a UserInfo> {
     users.iter().find(|user| user.name == *name)
+}
+
+/// Runs a command that needs the engines of a key machine.
+pub(crate) fn on_key_machine(
+    context: &Context,
+    command: impl FnOnce(&Settings, &Anchor<'_>) -> Result<Output, CliError>,
+) -> Result<Output, CliError> {
+    let settings = Settings::read()?;
+    let Some(engine_account) = &Account::find("hsm-engine") else {
+        return Err(clients::not_a_key_machine("it has no user hsm-engine"));
+    };
+    command(&settings, &Anchor { engine_account, sockets: settings.sockets(), context })
 }

@@ -1,26 +1,26 @@
 //! Section 5 of `docs/operations.md`: configures, checks and starts the proxy.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::net::SocketAddr;
+use std::path::Path;
 
-use glob::MatchOptions;
 use hsm_certs::DnsName;
 use keycore_client::SOCKET_DIRECTORY;
 use keycore_wire::UserName;
-use serde::Deserialize;
 use toml::{Table, Value};
 
-use super::answers::site::{Answers, Hosts, Source};
+use super::answers::site::{Answers, Source};
 use super::certificates::handshake;
-use super::proxy_config::draft;
+use super::proxy_config::{
+    ADMIN_LISTEN, ExistingConfig, LOOPBACK, Listeners, draft, has_socket_unit, site_table, user_of,
+};
 use super::remote::Remote;
 use crate::error::CliError;
 use crate::output::Output;
 use crate::setup::context::Context;
+use crate::setup::host::paths::{PROXY_CONFIGURATION, PROXY_STATE_DIRECTORY};
 use crate::setup::host::program::{command, has_systemd, run};
-use crate::setup::host::service::{PROXY_CONFIGURATION, Service, is_active};
+use crate::setup::host::service::{Service, is_active};
 use crate::setup::host::{files, ports};
 
 mod access_log;
@@ -30,13 +30,8 @@ mod dns_helper;
 pub(crate) mod loopback;
 pub(crate) mod web_server;
 
-const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-pub(crate) const ADMIN_LISTEN: SocketAddr = SocketAddr::new(LOOPBACK, 9443);
-
 /// The proxy's default listen address.
 const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(LOOPBACK, 8443);
-
-pub(crate) const STATE_DIRECTORY: &str = "/var/lib/hsm-proxy";
 
 /// The proxy that will serve the site.
 pub(crate) struct Proxy<'a> {
@@ -164,7 +159,7 @@ impl<'a> Proxy<'a> {
         context: &Context,
     ) -> Result<String, CliError> {
         let Service { account, configuration, .. } = service;
-        account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
+        account.ensure_directory(Path::new(PROXY_STATE_DIRECTORY), 0o750)?;
         dns_helper::ensure(service, context)?;
         files::ensure(configuration, files::PUBLIC, context, || {
             let text = self.configuration();
@@ -331,7 +326,7 @@ impl<'a> Proxy<'a> {
         text += &format!("admin-listen = \"{}\"\n", answers.admin_listen.unwrap_or(ADMIN_LISTEN));
         if !has_systemd() {
             // Not in /run: if this system boots with systemd later, the unit can't write there.
-            text += &format!("pid-file = \"{STATE_DIRECTORY}/hsm-proxy.pid\"\n");
+            text += &format!("pid-file = \"{PROXY_STATE_DIRECTORY}/hsm-proxy.pid\"\n");
         }
         text.extend(import.map(|import| import.proxy_keys.to_string()));
         text += &self.hsm_table();
@@ -389,7 +384,7 @@ impl<'a> Proxy<'a> {
 pub(crate) fn start_restored(service: &Service<'_>, context: &Context) -> Result<Output, CliError> {
     let Service { account, configuration, .. } = service;
     let config = ExistingConfig::load(configuration)?;
-    account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
+    account.ensure_directory(Path::new(PROXY_STATE_DIRECTORY), 0o750)?;
     dns_helper::ensure(service, context)?;
     access_log::ensure_rotation(&config.logs(), account, context)?;
     let address = config.proxy.listen.first().copied().unwrap_or(DEFAULT_LISTEN);
@@ -497,33 +492,6 @@ fn client_limit(rate: Option<f64>) -> u32 {
     [100, 50, 20, 10].into_iter().find(|&limit| f64::from(limit) * 10.0 <= rate).unwrap_or(6)
 }
 
-/// Formats a `[[site]]` table.
-pub(crate) fn site_table(hosts: &[DnsName], cert: &Value, to: &str) -> String {
-    let hosts = Value::from(hosts.iter().map(DnsName::as_str).collect::<Vec<_>>());
-    format!("[[site]]\nhost = {hosts}\ncert = {cert}\nto = {}\n", Value::from(to))
-}
-
-/// Returns the crypto user that the proxy logs in as, or will after setup.
-pub(crate) fn configured_user() -> Result<UserName, CliError> {
-    Ok(user_of(ExistingConfig::read()?.as_ref()))
-}
-
-/// Returns the engines of the configuration, if it presents the certificate of a join file to them.
-pub(crate) fn remote_engines() -> Result<Option<Vec<String>>, CliError> {
-    let hsm = ExistingConfig::read()?.unwrap_or_default().hsm;
-    Ok((hsm.tls_certificate == Some(Remote::certificate_path())).then_some(hsm.engines))
-}
-
-fn user_of(existing: Option<&ExistingConfig>) -> UserName {
-    let user = existing.and_then(|existing| existing.hsm.user.clone());
-    user.unwrap_or_else(|| "web".parse().expect("a valid name"))
-}
-
-/// Returns whether systemd holds the HTTPS sockets, and passes them to the proxy.
-pub(crate) fn has_socket_unit() -> bool {
-    is_active("hsm-proxy.socket")
-}
-
 /// Returns nginx's redirecting addresses, or port 80 of each address that serves port 443. Returns
 /// none if another program uses one.
 fn default_redirect_addresses(
@@ -597,84 +565,4 @@ fn free_addresses(answers: &Answers) -> Result<Vec<SocketAddr>, CliError> {
         }
     }
     Ok(listen)
-}
-
-/// The parts of an existing configuration that setup needs. `hsm-proxy check` validates the rest.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct ExistingConfig {
-    include: Option<Value>,
-    proxy: Listeners,
-    hsm: Login,
-    acme: Table,
-    log: Table,
-    site: Vec<Site>,
-}
-
-impl ExistingConfig {
-    fn read() -> Result<Option<Self>, CliError> {
-        let path = Path::new(PROXY_CONFIGURATION);
-        files::exists(path).then(|| Self::load(path)).transpose()
-    }
-
-    /// Reads a configuration with the sites of the files that it includes.
-    fn load(path: &Path) -> Result<Self, CliError> {
-        let mut config: Self = files::read_toml(path)?;
-        let patterns = match config.include.take() {
-            Some(Value::Array(patterns)) => patterns,
-            other => other.into_iter().collect(),
-        };
-        let options = MatchOptions { require_literal_leading_dot: true, ..MatchOptions::new() };
-        for pattern in patterns.iter().filter_map(Value::as_str) {
-            // The proxy's check reports invalid patterns and missing directories.
-            let found = glob::glob_with(&path.with_file_name(pattern).to_string_lossy(), options);
-            for file in found.into_iter().flatten().flatten().filter(|file| file != path) {
-                config.site.extend(files::read_toml::<Self>(&file)?.site);
-            }
-        }
-        Ok(config)
-    }
-
-    /// Returns the files of the shared access log and of the sites' own.
-    fn logs(&self) -> BTreeSet<&Path> {
-        let own = self.site.iter().filter_map(|site| site.access_log.as_ref());
-        let all = own.chain(self.log.get("access")).filter_map(Value::as_str);
-        all.filter(|log| !["off", "stdout", "stderr"].contains(log)).map(Path::new).collect()
-    }
-
-    fn site_for(&self, host: &DnsName) -> Option<&Site> {
-        self.site.iter().find(|site| site.has(host))
-    }
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "kebab-case")]
-struct Listeners {
-    listen: Vec<SocketAddr>,
-    #[serde(alias = "plain-listen")]
-    redirect_listen: Vec<SocketAddr>,
-    admin_listen: Option<SocketAddr>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "kebab-case")]
-struct Login {
-    user: Option<UserName>,
-    engines: Vec<String>,
-    tls_certificate: Option<PathBuf>,
-}
-
-#[derive(Deserialize)]
-struct Site {
-    host: Hosts,
-    cert: Option<Value>,
-    to: Option<String>,
-    #[serde(rename = "access-log")]
-    access_log: Option<Value>,
-}
-
-impl Site {
-    fn has(&self, host: &DnsName) -> bool {
-        self.host.names().iter().any(|name| name.eq_ignore_ascii_case(host.as_str()))
-    }
 }

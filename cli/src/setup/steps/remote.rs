@@ -1,4 +1,4 @@
-//! `hsm setup --join`: connects a web machine to the engines of a key machine.
+//! Connects a web machine to the engines of a key machine.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,25 +10,27 @@ use keycore_wire::{
 };
 use serde::Deserialize;
 
-use super::engines::{self, Settings};
-use super::key_machine::anchor::TLS_NAME;
-use super::key_machine::clients;
-use super::proxy;
-use super::proxy::certificate::read_chain;
-use super::saved::Scratch;
+use super::certificates::pem::read_chain;
+use super::engines::settings::Settings;
+use super::proxy_config::{self, ExistingConfig};
+use super::{client_list, engines};
 use crate::account::Account;
 use crate::connection::query_all;
 use crate::error::CliError;
 use crate::setup::context::Context;
 use crate::setup::host::files;
+use crate::setup::host::paths::{ENGINE_CONFIGURATION, PROXY_CONFIGURATION, PROXY_STATE_DIRECTORY};
 use crate::setup::host::program::{command, has_systemd, query, run};
-use crate::setup::host::service::{ENGINE_CONFIGURATION, PROXY_CONFIGURATION};
+use crate::setup::host::scratch::Scratch;
 use crate::setup::host::trust::{Kind, Owners};
 use crate::{file, password};
 
 pub(crate) mod join_file;
 
 use join_file::{JoinFile, damaged};
+
+/// The name in the cluster's certificate. It is not in DNS, so the address may change.
+pub(crate) const TLS_NAME: &str = "hsm.internal";
 
 /// The directory of the files below.
 const DIRECTORY: &str = "/etc/hsm-proxy/remote";
@@ -85,7 +87,7 @@ impl Remote {
     /// Like [`Self::from_join_file`], with the files that an earlier run has installed.
     pub(crate) fn from_installed(context: &Context) -> Result<Self, CliError> {
         let directory = Path::new(DIRECTORY);
-        let Some(engines) = proxy::remote_engines()? else {
+        let Some(engines) = remote_engines()? else {
             let problem = "this machine has begun to join a key machine";
             let advice = format!("add --join FILE again; for local engines, remove {DIRECTORY}");
             return Err(CliError::setup(CliError::USAGE, problem, advice));
@@ -96,7 +98,7 @@ impl Remote {
         let remote = Self {
             endpoints: endpoints(directory, &all)?,
             engines,
-            user: proxy::configured_user()?,
+            user: proxy_config::configured_user()?,
             password: files::exists(&password)
                 .then(|| password::from_file(&password))
                 .transpose()?,
@@ -112,7 +114,7 @@ impl Remote {
             return Ok(());
         }
         let mut client = Client::connect(&self.endpoints, context.timeout)?;
-        let records = clients::list(&mut client)?.clients;
+        let records = client_list::list(&mut client)?.clients;
         let Some(own) = Self::installed_record(&records)? else { return Ok(()) };
         let mut others = records.iter().filter(|it| it.certificate != own.certificate);
         if !others.any(|it| it.name == own.name && !it.is_removed && !it.is_replaced) {
@@ -134,13 +136,13 @@ impl Remote {
         if !Self::is_installed() {
             return Ok(None);
         }
-        let installed = clients::fingerprint(&read_chain(&Self::certificate_path())?);
+        let installed = client_list::fingerprint(&read_chain(&Self::certificate_path())?);
         Ok(records.iter().find(|record| record.certificate == installed))
     }
 
     /// Fails unless these engines are the ones that this machine has joined with another anchor.
     fn check_may_change_anchor(&self, context: &Context) -> Result<(), CliError> {
-        let list = clients::list(&mut Client::connect(&self.endpoints, context.timeout)?)?;
+        let list = client_list::list(&mut Client::connect(&self.endpoints, context.timeout)?)?;
         if Self::installed_record(&list.clients)?.is_none() {
             return Err(CliError::setup(
                 CliError::REFUSED,
@@ -353,7 +355,7 @@ fn discovered_engines() -> Vec<String> {
     struct Member {
         addresses: Vec<String>,
     }
-    let path = Path::new(proxy::STATE_DIRECTORY).join("members.json");
+    let path = Path::new(PROXY_STATE_DIRECTORY).join("members.json");
     // The proxy owns that directory, so root must not follow its links.
     let Some(proxy) = Account::find("hsm-proxy") else { return Vec::new() };
     let read = || Ok(keycore_files::read(&path, keycore_files::MAX_CONFIG_FILE).ok());
@@ -378,4 +380,18 @@ fn endpoints(directory: &Path, engines: &[String]) -> Result<Vec<Endpoint>, CliE
         [TRUST_ANCHOR, CERTIFICATE, KEY].map(|it| Some(directory.join(it)));
     let name = TLS_NAME.parse().expect("a valid name");
     Ok(TlsFiles { ca, certificate, key }.endpoints_with_server_name(Some(&name), addresses)?)
+}
+
+/// Returns the engines of the configuration, if it presents the certificate of a join file to them.
+fn remote_engines() -> Result<Option<Vec<String>>, CliError> {
+    let hsm = ExistingConfig::read()?.unwrap_or_default().hsm;
+    Ok((hsm.tls_certificate == Some(Remote::certificate_path())).then_some(hsm.engines))
+}
+
+pub(crate) fn check_may_hold_keys() -> Result<(), CliError> {
+    if Remote::is_installed() {
+        let problem = "this machine has joined a key machine, and must not hold keys itself";
+        return Err(CliError::setup(CliError::REFUSED, problem, "use another machine"));
+    }
+    Ok(())
 }

@@ -1,20 +1,19 @@
 //! Installs the saved configuration of another machine from a tar archive.
 
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::DirBuilderExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::answers::key_machine::SAVED_KEY_ANSWERS;
-use super::engines::{Settings, link, network};
+use super::engines::settings::Settings;
+use super::engines::{link, network};
 use super::key_machine::client_directory;
-use super::proxy;
 use crate::account::Account;
 use crate::error::CliError;
 use crate::file;
 use crate::setup::context::Context;
 use crate::setup::host::files;
+use crate::setup::host::paths::{ENGINE_CONFIGURATION, PROXY_STATE_DIRECTORY, SAVED_KEY_ANSWERS};
 use crate::setup::host::program::{RETRY_ADVICE, command, run};
-use crate::setup::host::service::ENGINE_CONFIGURATION;
+use crate::setup::host::scratch::{Scratch, remove};
 use crate::setup::host::trust::{Kind, Owners};
 
 /// The archive is extracted below this private directory.
@@ -104,7 +103,7 @@ impl Archive {
         // Never change anything through a link in the archive, which may lead out of it.
         let is_staged =
             |path: &Path| path.canonicalize().is_ok_and(|it| it.starts_with(&real_root));
-        let state = Path::new(proxy::STATE_DIRECTORY);
+        let state = Path::new(PROXY_STATE_DIRECTORY);
         let mut unwanted = settings.replaced_by_restore();
         if proxy.is_none() {
             unwanted.push(state.to_owned());
@@ -178,31 +177,6 @@ fn copy(source: &Path, target: &Path) -> Result<(), CliError> {
     let synced = fs::File::open(&partial.0).and_then(|file| Ok(rustix::fs::syncfs(file)?));
     synced.map_err(files::unwritable(target))?;
     files::rename(&copy, target)
-}
-
-fn remove(path: &Path) -> Result<(), CliError> {
-    let is_directory = path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir());
-    let removed = if is_directory { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-    removed.map_err(files::unwritable(path))
-}
-
-/// A private directory that is removed when it is dropped, or else by the next run.
-pub(crate) struct Scratch(pub(crate) PathBuf);
-
-impl Scratch {
-    pub(crate) fn create(path: PathBuf) -> Result<Self, CliError> {
-        if Owners::operators().check(&path, Kind::Directory)?.is_some() {
-            remove(&path)?;
-        }
-        DirBuilder::new().mode(0o700).create(&path).map_err(files::unwritable(&path))?;
-        Ok(Self(path))
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
 }
 
 /// Returns the engines' configuration with this machine's uids. The saved ones may belong to other

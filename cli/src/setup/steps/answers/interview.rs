@@ -1,7 +1,5 @@
 //! Prompts for the setup answers on the terminal. An invalid answer is asked for again.
 
-use std::fmt::Display;
-use std::io::{self, IsTerminal};
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
@@ -14,11 +12,12 @@ use super::nginx::{self, Import};
 use super::site::{CA_USER, DEFAULT_ADMIN, NO_IMPORT_INTO_DEVICE, NO_WILDCARDS, is_wildcard};
 use crate::error::CliError;
 use crate::output::eprint;
-use crate::setup::host::service::PROXY_CONFIGURATION;
+use crate::setup::host::paths::PROXY_CONFIGURATION;
+use crate::setup::host::terminal::{Retry, question, require_terminal, yes_or_no};
 use crate::setup::host::{files, ports};
+use crate::setup::steps::certificates::pem;
 use crate::setup::steps::engines::backups;
-use crate::setup::steps::proxy::{self, ADMIN_LISTEN, certificate, site_table};
-use crate::setup::steps::proxy_config::draft;
+use crate::setup::steps::proxy_config::{self, ADMIN_LISTEN, draft, site_table};
 
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 
@@ -50,7 +49,7 @@ pub(crate) enum Engines {
 pub(crate) fn run(proxy: &Path, engines: Engines) -> Result<String, CliError> {
     require_terminal("docs/setup.md")?;
     let has_device = matches!(engines, Engines::Local { has_device: true, .. });
-    let proxy_user = proxy::configured_user()?;
+    let proxy_user = proxy_config::configured_user()?;
     let mut interview = Interview { proxy, has_device, answers: Table::new() };
     let is_new = !files::exists(PROXY_CONFIGURATION.as_ref());
     let import = if is_new && !has_device { interview.offer_import()? } else { None };
@@ -81,15 +80,6 @@ pub(crate) fn run(proxy: &Path, engines: Engines) -> Result<String, CliError> {
     }
     let answers = interview.answers;
     Ok(format!("# Answers to hsm setup. Remove this file to be asked again.\n{answers}"))
-}
-
-/// Fails without a terminal. `page` describes the answers file.
-pub(crate) fn require_terminal(page: &str) -> Result<(), CliError> {
-    if io::stdin().is_terminal() && io::stderr().is_terminal() {
-        return Ok(());
-    }
-    let problem = format!("there is no terminal to prompt on: give --answers FILE, as in {page}");
-    Err(CliError::Usage(problem))
 }
 
 pub(crate) fn offer_tpm(answers: &mut Table) -> Result<(), CliError> {
@@ -169,7 +159,7 @@ impl Interview<'_> {
         let mut https = listen.first().map_or(ports::HTTPS, SocketAddr::port);
         let mut moved = listen.to_vec();
         while let Some(used) = moved.iter().find(|it| ports::is_in_use(it)).map(SocketAddr::port)
-            && !proxy::has_socket_unit()
+            && !proxy_config::has_socket_unit()
         {
             let text = format!("Port {used} is in use. Another port");
             https = question(&text, "8443", |line| match free_port(line, ADMIN_LISTEN.port())? {
@@ -233,7 +223,7 @@ impl Interview<'_> {
         let (certificate_file, chain) =
             question("Certificate file (nginx's ssl_certificate)", "", |line| {
                 let path = absolute(line)?;
-                let chain = certificate::read_site_chain(&path, hosts, None)?;
+                let chain = pem::read_site_chain(&path, hosts, None)?;
                 Ok((path, chain))
             })?;
         let text = "Key file (nginx's ssl_certificate_key), or none if the engines have the key";
@@ -242,7 +232,7 @@ impl Interview<'_> {
                 return Ok(None);
             }
             let path = absolute(line)?;
-            certificate::read_site_key(&path, &chain, &certificate_file, None)?;
+            pem::read_site_key(&path, &chain, &certificate_file, None)?;
             Ok(Some(path))
         })?;
         self.set("certificate-file", certificate_file.display().to_string());
@@ -263,29 +253,6 @@ impl Interview<'_> {
     }
 }
 
-/// The lines that explain why a question is repeated.
-pub(crate) struct Retry(String);
-
-impl Retry {
-    pub(crate) fn because(reason: impl Display) -> Self {
-        Self(format!("{reason}\n"))
-    }
-}
-
-impl From<CliError> for Retry {
-    fn from(error: CliError) -> Self {
-        Self(error.text())
-    }
-}
-
-pub(crate) fn yes_or_no(line: &str) -> Result<bool, Retry> {
-    match line.to_ascii_lowercase().as_str() {
-        "yes" => Ok(true),
-        "no" => Ok(false),
-        _ => Err(Retry::because("type the whole word")),
-    }
-}
-
 fn is_mail_address(text: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_graphic() && !"<>,;".contains(c);
     text.split_once('@').is_some_and(|(local, domain)| {
@@ -295,37 +262,4 @@ fn is_mail_address(text: &str) -> bool {
 
 fn absolute(line: &str) -> Result<PathBuf, Retry> {
     std::path::absolute(line).map_err(Retry::because)
-}
-
-/// Prompts until `parse` accepts the answer. An empty line selects `default`, if there is one.
-pub(crate) fn question<T>(
-    text: &str,
-    default: &str,
-    parse: impl Fn(&str) -> Result<T, Retry>,
-) -> Result<T, CliError> {
-    let hint = if default.is_empty() { String::new() } else { format!(" [{default}]") };
-    let mut explanation = String::new();
-    loop {
-        eprint(&format!("{explanation}{text}{hint}: "));
-        let mut line = String::new();
-        let outcome = match io::stdin().read_line(&mut line) {
-            Ok(1..) => {
-                [line.trim(), default].into_iter().find(|answer| !answer.is_empty()).map(&parse)
-            }
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                Some(Err(Retry::because("the answer is not UTF-8")))
-            }
-            _ => {
-                return Err(CliError::NotPerformed {
-                    problem: "a question was not answered",
-                    advice: None,
-                });
-            }
-        };
-        explanation = match outcome {
-            Some(Ok(value)) => return Ok(value),
-            Some(Err(Retry(lines))) => lines,
-            None => String::new(),
-        };
-    }
 }

@@ -1,27 +1,23 @@
 //! The answers of `hsm setup --engines-only`.
 
-use std::fmt;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 
-use hsm_certs::DnsName;
 use keycore_wire::{TRUST_ANCHOR_USER, UserName};
 use serde::Deserialize;
 use toml::Table;
 
-use super::interview::{self, Retry, question, yes_or_no};
-use super::site::{CA_USER, DEFAULT_ADMIN, UnsealAnswer, is_wildcard};
+use super::address::Address;
+use super::interview;
+use super::password_user::PasswordUser;
+use super::site::{CA_USER, DEFAULT_ADMIN, UnsealAnswer};
 use crate::error::CliError;
 use crate::setup::context::Context;
 use crate::setup::host::files;
-use crate::setup::steps::cluster::PasswordUser;
-use crate::setup::steps::engines::Settings;
+use crate::setup::host::paths::SAVED_KEY_ANSWERS;
+use crate::setup::host::terminal::{self, Retry, question, yes_or_no};
 use crate::setup::steps::engines::backups::{self, BackupRecipient};
-use crate::setup::steps::proxy;
-
-/// The file in which the answers are saved, because each join file needs the address.
-pub(crate) const SAVED_KEY_ANSWERS: &str = "/etc/hsm-engine/setup.toml";
+use crate::setup::steps::engines::settings::Settings;
+use crate::setup::steps::proxy_config;
 
 const HEADING: &str = "# Answers to hsm setup --engines-only. New join files get this address.\n";
 
@@ -38,11 +34,6 @@ pub(crate) struct KeyAnswers {
     pub(crate) unseal: Option<UnsealAnswer>,
     pub(crate) backup_recipient: Option<BackupRecipient>,
 }
-
-/// The host at which web machines reach the engines, as it is written in a URL.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-#[serde(try_from = "String")]
-pub(crate) struct Address(String);
 
 impl KeyAnswers {
     /// Reads `file`, or else the saved answers. Prompts if there are none.
@@ -114,48 +105,9 @@ impl KeyAnswers {
     }
 }
 
-impl Address {
-    /// Returns the name, or the IP address without brackets.
-    pub(crate) fn host(&self) -> &str {
-        self.0.trim_matches(['[', ']'])
-    }
-}
-
-impl fmt::Display for Address {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl FromStr for Address {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        text.to_owned().try_into()
-    }
-}
-
-impl TryFrom<String> for Address {
-    type Error = &'static str;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        const EXPECTED: &str = "expected the machine's DNS name or IP address, without a port";
-        let bare = text.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(&text);
-        match bare.parse::<IpAddr>() {
-            Ok(ip) if ip.is_unspecified() || ip.is_multicast() => Err(EXPECTED),
-            Ok(IpAddr::V4(ip)) => Ok(Self(ip.to_string())),
-            Ok(IpAddr::V6(ip)) => Ok(Self(format!("[{ip}]"))),
-            Err(_) => match text.parse::<DnsName>() {
-                Ok(name) if !is_wildcard(&name) => Ok(Self(name.as_str().to_owned())),
-                _ => Err(EXPECTED),
-            },
-        }
-    }
-}
-
 /// Prompts for the answers, and returns the content of their file.
 fn ask(offers_tpm: bool) -> Result<String, CliError> {
-    interview::require_terminal("docs/key-machine.md")?;
+    terminal::require_terminal("docs/key-machine.md")?;
     let address = question("Name or address at which web machines reach this one", "", |line| {
         Address::try_from(line.to_owned()).map_err(Retry::because)
     })?;
@@ -177,33 +129,9 @@ fn ask(offers_tpm: bool) -> Result<String, CliError> {
 }
 
 fn check_admin(name: &UserName) -> Result<(), String> {
-    let is_proxy = proxy::configured_user().is_ok_and(|user| user == *name);
+    let is_proxy = proxy_config::configured_user().is_ok_and(|user| user == *name);
     if is_proxy || [TRUST_ANCHOR_USER, CA_USER].contains(&name.as_str()) {
         return Err(format!("the admin can't be {name}, which is the name of a crypto user"));
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_address_is_a_name_or_an_ip_address() {
-        for (text, expected) in [
-            ("Keys.example.org", Some("keys.example.org")),
-            ("192.0.2.7", Some("192.0.2.7")),
-            ("2001:db8::7", Some("[2001:db8::7]")),
-            ("[2001:db8::7]", Some("[2001:db8::7]")),
-            ("0.0.0.0", None),
-            ("192.0.2.300", None),
-            ("keys.example.org:2223", None),
-            ("tcp://keys.example.org", None),
-            ("*.example.org", None),
-            ("", None),
-        ] {
-            let address = Address::try_from(text.to_owned()).ok();
-            assert_eq!(address.as_ref().map(|it| it.0.as_str()), expected, "{text}");
-        }
-    }
 }

@@ -13,8 +13,8 @@ use toml::{Table, Value};
 use crate::account::Account;
 use crate::error::CliError;
 use crate::setup::context::Context;
+use crate::setup::host::paths::PROXY_CONFIGURATION;
 use crate::setup::host::program::command;
-use crate::setup::host::service::PROXY_CONFIGURATION;
 use crate::setup::host::trust::Kind;
 use crate::setup::host::{files, ports};
 

@@ -1,4 +1,4 @@
-//! Parses and validates the answers file.
+//! Parses and validates the answers of a machine with a proxy.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use super::nginx::Import;
 use crate::error::CliError;
 use crate::setup::host::files;
 use crate::setup::steps::engines::backups::BackupRecipient;
-use crate::setup::steps::proxy::web_server::ServerKind;
+use crate::setup::steps::proxy_config::Hosts;
 
 /// The file in which interactive answers are saved for the next run.
 pub(crate) const SAVED_ANSWERS: &str = "/etc/hsm-proxy/setup.toml";
@@ -59,6 +59,15 @@ pub(crate) struct Answers {
 #[serde(rename_all = "lowercase")]
 pub(crate) enum UnsealAnswer {
     Tpm,
+}
+
+/// The answer `web-server`.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum ServerKind {
+    Nginx,
+    Apache2,
+    Haproxy,
 }
 
 /// Where the site's certificate comes from.
@@ -259,23 +268,6 @@ fn advice(path: &Path) -> String {
 
 pub(crate) fn is_wildcard(host: &DnsName) -> bool {
     host.as_str().starts_with('*')
-}
-
-/// The value of a `host` key, here and in the proxy's configuration.
-#[derive(Deserialize)]
-#[serde(untagged, expecting = "`host` must be a string or an array of strings")]
-pub(crate) enum Hosts {
-    One(String),
-    Several(Vec<String>),
-}
-
-impl Hosts {
-    pub(crate) fn names(&self) -> &[String] {
-        match self {
-            Self::One(name) => core::slice::from_ref(name),
-            Self::Several(names) => names,
-        }
-    }
 }
 
 #[derive(Deserialize)]

@@ -8,8 +8,8 @@ use toml::{Table, Value};
 
 use crate::error::CliError;
 use crate::setup::host::files;
-use crate::setup::host::service::ENGINE_CONFIGURATION;
-use crate::setup::steps::answers::interview::{Retry, question};
+use crate::setup::host::paths::ENGINE_CONFIGURATION;
+use crate::setup::host::terminal::{Retry, question};
 
 const QUESTION: &str = "\
 Without backups, a lost disk loses every key. To get one each day, run this on another machine:

@@ -1,14 +1,13 @@
 //! Opens the engines' TCP ports to web machines.
 
-use super::Settings;
+use super::settings::Settings;
 use crate::account::Account;
 use crate::error::CliError;
 use crate::setup::context::Context;
+use crate::setup::host::paths::{ENGINE_CONFIGURATION, SAVED_KEY_ANSWERS};
 use crate::setup::host::program::{RETRY_ADVICE, command, has_systemd, query, run};
-use crate::setup::host::service::ENGINE_CONFIGURATION;
 use crate::setup::host::trust::{Kind, Owners};
 use crate::setup::host::{files, ports};
-use crate::setup::steps::answers::key_machine::SAVED_KEY_ANSWERS;
 
 const DROP_IN: &str = "/etc/systemd/system/hsm-engine.service.d/network.conf";
 const DROP_IN_TEXT: &str = "\

@@ -6,11 +6,11 @@
 use super::etcd::{self, Etcd, Version, etcdctl};
 use super::members::{self, Member, Members, PEER_PORT};
 use super::probe::{CLOCK_ADVICE, Probe};
-use super::retry;
+use super::retry::retry;
 use crate::error::CliError;
 use crate::setup::context::Context;
 use crate::setup::host::ports;
-use crate::setup::steps::answers::key_machine::Address;
+use crate::setup::steps::answers::address::Address;
 
 /// Beyond this difference, the engines refuse timed operations.
 const MAX_CLOCK_SKEW: time::Duration = time::Duration::seconds(30);

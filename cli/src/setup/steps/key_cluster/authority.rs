@@ -14,9 +14,9 @@ use super::credentials::Credentials;
 use crate::cert;
 use crate::connection::UserClient;
 use crate::error::CliError;
-use crate::setup::steps::answers::key_machine::Address;
+use crate::setup::steps::answers::address::Address;
+use crate::setup::steps::certificates::keys::{ensure_key_of, valid_for};
 use crate::setup::steps::key_machine::anchor::Anchor;
-use crate::setup::steps::proxy::certificate::{ensure_key_of, valid_for};
 
 const LABEL: &str = "etcd-ca";
 

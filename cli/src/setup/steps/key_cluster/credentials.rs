@@ -11,7 +11,7 @@ use crate::file;
 use crate::setup::context::Context;
 use crate::setup::host::files;
 use crate::setup::host::trust::{Kind, Owners};
-use crate::setup::steps::proxy::certificate::read_chain;
+use crate::setup::steps::certificates::pem::read_chain;
 
 pub(crate) const CA: &str = "ca.crt";
 pub(crate) const CERTIFICATE: &str = "member.crt";

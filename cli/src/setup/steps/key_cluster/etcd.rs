@@ -10,15 +10,16 @@ use hsm_certs::Certificate;
 use super::credentials::{self, Credentials};
 use super::members::{self, CLIENT_PORT, Member, Members, PEER_PORT};
 use super::probe::Probe;
-use super::retry;
+use super::retry::retry;
 use crate::account::Account;
 use crate::error::CliError;
 use crate::setup::context::Context;
+use crate::setup::host::paths::SAVED_KEY_ANSWERS;
 use crate::setup::host::program::{RETRY_ADVICE, command, query, run};
 use crate::setup::host::service::{Service, is_active};
 use crate::setup::host::{files, ports};
-use crate::setup::steps::answers::key_machine::{Address, SAVED_KEY_ANSWERS};
-use crate::setup::steps::proxy::certificate::{read_chain, sha256};
+use crate::setup::steps::answers::address::Address;
+use crate::setup::steps::certificates::pem::{read_chain, sha256};
 
 /// The name of the unit and of its user.
 pub(crate) const NAME: &str = "hsm-etcd";

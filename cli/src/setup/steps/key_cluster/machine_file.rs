@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 use super::credentials::Credentials;
 use crate::error::CliError;
 use crate::setup::host::files;
-use crate::setup::steps::answers::key_machine::Address;
+use crate::setup::steps::answers::address::Address;
 
 /// The first key, by which the file differs from that of a web machine.
 const FIRST_KEY: &str = "key-machine";

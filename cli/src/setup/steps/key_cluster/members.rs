@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use crate::setup::steps::answers::key_machine::Address;
+use crate::setup::steps::answers::address::Address;
 
 pub(crate) const CLIENT_PORT: u16 = 2379;
 pub(crate) const PEER_PORT: u16 = 2380;

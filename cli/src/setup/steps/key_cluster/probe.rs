@@ -20,7 +20,7 @@ use time::format_description::well_known::Rfc2822;
 use super::credentials::Credentials;
 use super::members::{CLIENT_PORT, Members, PEER_PORT};
 use crate::error::CliError;
-use crate::setup::steps::answers::key_machine::Address;
+use crate::setup::steps::answers::address::Address;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 

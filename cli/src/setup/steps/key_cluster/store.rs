@@ -5,16 +5,18 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 
 use super::credentials::{CA, CERTIFICATE, Credentials, KEY};
+use super::etcd;
 use super::members::{self, CLIENT_PORT};
-use super::{etcd, retry};
+use super::retry::retry;
 use crate::account::Account;
 use crate::error::CliError;
 use crate::setup::context::Context;
 use crate::setup::host::files;
+use crate::setup::host::paths::ENGINE_CONFIGURATION;
 use crate::setup::host::program::{self, RETRY_ADVICE, command, run};
-use crate::setup::host::service::{ENGINE_CONFIGURATION, Service};
-use crate::setup::steps::answers::key_machine::Address;
-use crate::setup::steps::engines::Settings;
+use crate::setup::host::service::Service;
+use crate::setup::steps::answers::address::Address;
+use crate::setup::steps::engines::settings::Settings;
 
 /// With the default of an hour, the loss of either of two machines would soon stop the other.
 pub(crate) const STALE_FOR_DAYS: u32 = 7;

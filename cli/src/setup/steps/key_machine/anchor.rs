@@ -22,15 +22,15 @@ use crate::connection::{Connection, UserClient};
 use crate::error::CliError;
 use crate::setup::context::Context;
 use crate::setup::host::files;
-use crate::setup::steps::cluster::{Cluster, Session};
+use crate::setup::steps::certificates::keys::{ensure_key_of, valid_for};
+use crate::setup::steps::certificates::pem::{read_chain, sha256};
+use crate::setup::steps::cluster::Cluster;
 use crate::setup::steps::engines;
-use crate::setup::steps::proxy::certificate::{ensure_key_of, read_chain, sha256, valid_for};
+use crate::setup::steps::remote::TLS_NAME;
+use crate::setup::steps::session::Session;
 
 /// A copy of the current anchor, which the store has.
 pub(crate) const FILE: &str = "/etc/hsm-engine/trust-anchor.pem";
-
-/// The name in the cluster's certificate. It is not in DNS, so the address may change.
-pub(crate) const TLS_NAME: &str = "hsm.internal";
 
 /// The name of the user, and the label of its first key.
 const NAME: &str = TRUST_ANCHOR_USER;

@@ -12,11 +12,11 @@ use crate::error::CliError;
 use crate::output::Output;
 use crate::setup::context::Context;
 use crate::setup::host::files;
+use crate::setup::host::paths::ENGINE_CONFIGURATION;
 use crate::setup::host::program::{self, RETRY_ADVICE, command, run};
-use crate::setup::host::service::ENGINE_CONFIGURATION;
 use crate::setup::host::trust::{Kind, Owners};
-use crate::setup::steps::engines::Settings;
-use crate::setup::steps::proxy::certificate::read_chain;
+use crate::setup::steps::certificates::pem::read_chain;
+use crate::setup::steps::engines::settings::Settings;
 
 const ADMITTED: &str = "pem";
 /// It is from a saved configuration, which may be older than the machine's removal.

@@ -2,41 +2,36 @@
 
 use std::path::Path;
 
-use aws_lc_rs::digest::{SHA256, digest};
 use hsm_certs::{
-    AlternativeName, CaProfile, Certificate, Days, DnsName, Issuer, RemoteKey, ServerNames,
-    ServerProfile, Validity, root_ca,
+    AlternativeName, CaProfile, Certificate, DnsName, Issuer, RemoteKey, ServerNames,
+    ServerProfile, root_ca,
 };
 use keycore_client::Error;
 use keycore_wire::{
-    Attributes, FindKey, GenerateKey, ImportKey, KeyAlgorithm, KeyInfo, KeyLabel, KeySelector,
-    KeyTemplate, PlainKey, RefusalCode, Secret, SpkiSha256,
+    Attributes, ImportKey, KeySelector, KeyTemplate, PlainKey, RefusalCode, Secret, SpkiSha256,
 };
-use rustls::crypto::aws_lc_rs::sign::any_supported_type;
-use rustls::pki_types::PrivateKeyDer;
-use time::OffsetDateTime;
 
-use super::STATE_DIRECTORY;
 use crate::account::Account;
 use crate::error::CliError;
 use crate::idempotency::idempotency_key;
 use crate::setup::context::Context;
 use crate::setup::host::files;
-use crate::setup::host::service::PROXY_CONFIGURATION;
+use crate::setup::host::paths::{PROXY_CONFIGURATION, PROXY_STATE_DIRECTORY};
 use crate::setup::host::trust::Kind;
+use crate::setup::steps::answers::password_user::PasswordUser;
 use crate::setup::steps::answers::site::{
     Answers, CA_FILE, CertificateFiles, NO_IMPORT_INTO_DEVICE, site_name,
 };
-use crate::setup::steps::certificates::handshake;
-use crate::setup::steps::cluster::{Cluster, PasswordUser, Session};
-use crate::{cert, file, private_key};
+use crate::setup::steps::certificates::keys::{ensure_key, find, label, short_hash, valid_for};
+use crate::setup::steps::certificates::pem::{
+    invalid, read_chain, read_site_chain, read_site_key, sha256,
+};
+use crate::setup::steps::cluster::Cluster;
+use crate::{cert, file};
 
 const CA_KEY: &str = "site-ca";
 const CA_DAYS: u32 = 3650;
 const SITE_DAYS: u32 = 365;
-
-/// The maximum length of a certificate file, in bytes.
-const MAX_FILE_LEN: usize = 256 * 1024;
 
 /// Checks the certificate and key files that [`ensure`] will import.
 pub(crate) fn check_files(answers: &Answers) -> Result<(), CliError> {
@@ -129,7 +124,7 @@ fn ensure_interim(
         return Ok(());
     }
     let pem = import(cluster, hosts, certificate, *key, advice)?.chain_pem();
-    proxy_account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
+    proxy_account.ensure_directory(Path::new(PROXY_STATE_DIRECTORY), 0o750)?;
     proxy_account.impersonate(|| {
         files::create_parent(copy)?;
         file::write(copy, pem.as_bytes(), files::PUBLIC, false)
@@ -191,53 +186,6 @@ fn create_ca(key: &RemoteKey<'_>) -> Result<Certificate, hsm_certs::Error> {
     root_ca(key, &CaProfile { path_length: Some(0), ..CaProfile::new(name, valid_for(CA_DAYS)?) })
 }
 
-pub(crate) fn valid_for(days: u32) -> Result<Validity, hsm_certs::Error> {
-    Ok(Validity::starting(OffsetDateTime::now_utc(), Days::new(days)?))
-}
-
-/// Finds the user's key with this name, or generates one: P-384, or P-256 if a device lacks that.
-pub(crate) fn ensure_key<'a>(
-    session: &'a Session,
-    name: &str,
-    usage: Attributes,
-    context: &Context,
-) -> Result<RemoteKey<'a>, CliError> {
-    match ensure_key_of(hsm_certs::DEFAULT_KEY_ALGORITHM, session, name, usage, context) {
-        Err(CliError::Engine(refusal)) if hsm_certs::is_key_type_refused(&refusal) => {
-            let algorithm = hsm_certs::FALLBACK_KEY_ALGORITHM;
-            let key = ensure_key_of(algorithm, session, name, usage, context)?;
-            context.warn(format_args!(
-                "key {} is P-256, which is no longer recommended, because P-384 failed: {refusal}",
-                key.info().label
-            ));
-            Ok(key)
-        }
-        outcome => outcome,
-    }
-}
-
-/// Like [`ensure_key`], with another algorithm for a new key.
-pub(crate) fn ensure_key_of<'a>(
-    algorithm: KeyAlgorithm,
-    session: &'a Session,
-    name: &str,
-    usage: Attributes,
-    context: &Context,
-) -> Result<RemoteKey<'a>, CliError> {
-    let label = label(name);
-    if find(session, KeySelector::Label(label.clone()))?.is_some() {
-        context.kept(format_args!("key {label}"));
-    } else {
-        let outcome = session.borrow_mut().call(&GenerateKey {
-            idempotency_key: idempotency_key()?,
-            algorithm,
-            template: KeyTemplate::new(label.clone(), usage),
-        });
-        context.record_creation(RefusalCode::AlreadyExists, outcome, format!("key {label}"))?;
-    }
-    Ok(RemoteKey::load(session, KeySelector::Label(label))?)
-}
-
 /// Imports a certificate's key. The key file is not needed if the engines already have the key.
 fn import(
     cluster: &Cluster<'_>,
@@ -279,97 +227,4 @@ fn import(
     let what = format!("key {label}, from {}", key.display());
     cluster.context.record_creation(RefusalCode::AlreadyExists, outcome, what)?;
     Ok(chain)
-}
-
-/// Reads a chain that must be valid for all `hosts`. `advice` is added to errors about its content.
-pub(crate) fn read_site_chain(
-    path: &Path,
-    hosts: &[DnsName],
-    advice: Option<&str>,
-) -> Result<Certificate, CliError> {
-    let chain = read_chain(path).map_err(|error| with_advice(error, advice))?;
-    match hosts.iter().find(|host| !handshake::is_valid_for(chain.der(), host)) {
-        Some(host) => {
-            Err(invalid(path, format!("its first certificate is not for {host}"), advice))
-        }
-        None => Ok(chain),
-    }
-}
-
-/// Reads the private key of `chain`, which is from the file `certificate`. Returns it as PKCS#8.
-pub(crate) fn read_site_key(
-    path: &Path,
-    chain: &Certificate,
-    certificate: &Path,
-    advice: Option<&str>,
-) -> Result<Secret, CliError> {
-    let pkcs8 = private_key::read(files::trusted(path, Kind::File)?)
-        .map_err(|error| with_advice(error, advice))?;
-    let spki = chain.public_key()?.spki();
-    // If rustls can't parse the key, the engine reports the problem.
-    if let Ok(parsed) = any_supported_type(&PrivateKeyDer::Pkcs8(pkcs8.expose().into()))
-        && parsed.public_key().is_some_and(|public| *public != *spki)
-    {
-        return Err(invalid(
-            path,
-            format!("it is not the key of {}", certificate.display()),
-            advice,
-        ));
-    }
-    Ok(pkcs8)
-}
-
-fn invalid(path: &Path, problem: String, advice: Option<&str>) -> CliError {
-    CliError::Content { path: path.to_owned(), problem, advice: advice.map(str::to_owned) }
-}
-
-/// Appends `more` to the advice of an error about a file's content.
-fn with_advice(mut error: CliError, more: Option<&str>) -> CliError {
-    if let (CliError::Content { advice, .. }, Some(more)) = (&mut error, more) {
-        let own = advice.take().map(|own| own + "; ").unwrap_or_default();
-        *advice = Some(own + more);
-    }
-    error
-}
-
-/// Reads the certificates of a file that may hold the private key, too.
-pub(crate) fn read_chain(path: &Path) -> Result<Certificate, CliError> {
-    let content = file::read_secret(files::trusted(path, Kind::File)?, MAX_FILE_LEN)?;
-    Certificate::from_pem(&content).map_err(|error| invalid(path, error.to_string(), None))
-}
-
-fn find(session: &Session, key: KeySelector) -> Result<Option<KeyInfo>, CliError> {
-    match session.borrow_mut().call(&FindKey { key }).map_err(CliError::from) {
-        Err(failure) if failure.is_refusal(RefusalCode::NotFound) => Ok(None),
-        existing => existing.map(Some),
-    }
-}
-
-/// Converts a DNS name to a label. A name over 64 characters is truncated and gets a hash suffix.
-fn label(name: &str) -> KeyLabel {
-    name.parse()
-        .or_else(|_| format!("{name:.55}-{}", short_hash(name.as_bytes())).parse())
-        .expect("DNS names are printable ASCII")
-}
-
-fn short_hash(bytes: &[u8]) -> String {
-    data_encoding::HEXLOWER.encode(&sha256(bytes)[..4])
-}
-
-pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
-    let mut hash = [0; 32];
-    hash.copy_from_slice(digest(&SHA256, bytes).as_ref());
-    hash
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn long_names_get_distinct_labels() {
-        assert_eq!(label("www.example.org").as_str(), "www.example.org");
-        let long = "a.".repeat(100);
-        assert_ne!(label(&format!("{long}org")), label(&format!("{long}net")));
-    }
 }

@@ -5,20 +5,17 @@ use std::path::{Path, PathBuf};
 
 use hsm_certs::DnsName;
 use keycore_wire::UserName;
-use serde::Deserialize;
 use toml::{Table, Value};
 
-use super::STATE_DIRECTORY;
 use crate::account::Account;
 use crate::error::CliError;
 use crate::output::Output;
 use crate::setup::context::Context;
+use crate::setup::host::paths::{PROXY_STATE_DIRECTORY, WEB_SERVER_PASSWORD};
 use crate::setup::host::program::{command, has_systemd, query, run};
 use crate::setup::host::trust::Kind;
 use crate::setup::host::{files, units};
-
-/// The password of the proxy's crypto user. The server's workers inherit it from root.
-pub(crate) const PASSWORD_FILE: &str = "/etc/hsm/web.password";
+use crate::setup::steps::answers::site::ServerKind;
 
 const LIBRARY_SETTINGS: &str = "/etc/hsm/pkcs11.toml";
 
@@ -31,15 +28,6 @@ const OPENSSL_DROP_IN: &str = include_str!("../../../../../docs/systemd/drop-ins
 const HAPROXY_DROP_IN: &str = include_str!("../../../../../docs/systemd/drop-ins/hsm-haproxy.conf");
 const SERVICE_UNIT: &str = include_str!("../../../../../docs/systemd/hsm-certificate@.service");
 const PATH_UNIT: &str = include_str!("../../../../../docs/systemd/hsm-certificate@.path");
-
-/// The answer `web-server`.
-#[derive(Clone, Copy, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum ServerKind {
-    Nginx,
-    Apache2,
-    Haproxy,
-}
 
 /// An installed web server, in Debian's layout.
 pub(crate) struct WebServer {
@@ -80,7 +68,7 @@ impl WebServer {
 
         let slot = format!(
             "[[slot]]\nlabel = \"{TOKEN}\"\nuser = \"{user}\"\nlogin = \"file\"\n\
-             password-file = \"{PASSWORD_FILE}\"\n"
+             password-file = \"{WEB_SERVER_PASSWORD}\"\n"
         );
         let path = Path::new(LIBRARY_SETTINGS);
         if files::exists(path) {
@@ -102,7 +90,7 @@ impl WebServer {
         context: &Context,
     ) -> Result<Output, CliError> {
         // An existing configuration may serve the host from another file.
-        let source = format!("{STATE_DIRECTORY}/acme/{host}.pem");
+        let source = format!("{PROXY_STATE_DIRECTORY}/acme/{host}.pem");
         if !files::exists(source.as_ref()) {
             return Err(CliError::setup(
                 CliError::READ,
@@ -119,12 +107,12 @@ impl WebServer {
             ensure(&format!("/etc/systemd/system/{unit}.service.d/hsm-{name}.conf"), text)
         };
         self.account.join_group(engine.gid, context)?;
-        files::ensure(PASSWORD_FILE.as_ref(), files::PRIVATE, context, files::random_secret)?;
+        files::ensure(WEB_SERVER_PASSWORD.as_ref(), files::PRIVATE, context, files::random_secret)?;
         ensure(LIBRARY_SETTINGS, &self.slot)?;
         let advice = format!(
-            "if {user} has a password, write it to {PASSWORD_FILE}. Otherwise run hsm --user ADMIN \
-             user change-password {user} --new-password-file {PASSWORD_FILE}. Then run this \
-             command again"
+            "if {user} has a password, write it to {WEB_SERVER_PASSWORD}. Otherwise run hsm --user \
+             ADMIN user change-password {user} --new-password-file {WEB_SERVER_PASSWORD}. Then run \
+             this command again"
         );
         let check = ["pkcs11", "check", "--token", TOKEN, "--library"];
         run(command("hsm").args(check).arg(&self.library), &advice)?;
