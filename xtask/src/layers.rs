@@ -3,6 +3,9 @@
 //! A top-level module includes its submodules: `proxy/src/tls.rs` and everything in
 //! `proxy/src/tls/`. Without cycles, a module can be read and changed without the layers above it.
 //! Test code may import anything.
+//!
+//! In the modules of [`NESTED`], the same holds for the modules in each folder. They also import
+//! nothing from their parent's own file, because the parent is above them.
 
 mod imports;
 
@@ -14,7 +17,10 @@ use clap::Args;
 
 use crate::cargo::Workspace;
 use crate::error::Error;
-use crate::layers::imports::{Import, imports_of};
+use crate::layers::imports::{Import, folders_in, imports_of};
+
+/// The large modules that are also layered inside, each with the directory of its crate.
+const NESTED: [(&str, &str); 1] = [("cli", "setup")];
 
 #[derive(Args)]
 pub(crate) struct Layers {
@@ -27,9 +33,18 @@ impl Layers {
     pub(crate) fn run(&self) -> Result<(), Error> {
         let workspace = Workspace::find()?;
         let mut cycles = Vec::new();
+        let mut graphs = Vec::new();
         for directory in workspace.libraries_and_programs() {
             let name = directory.strip_prefix(workspace.root()).unwrap_or(directory).display();
-            let graph = ModuleGraph::read(directory)?;
+            graphs.push((name.to_string(), ModuleGraph::read(directory, &[])?));
+        }
+        for (package, module) in NESTED {
+            for (path, graph) in ModuleGraph::read_nested(&workspace.root().join(package), module)?
+            {
+                graphs.push((format!("{package}, {path}"), graph));
+            }
+        }
+        for (name, graph) in graphs {
             match graph.layers() {
                 Ok(layers) => {
                     println!("{name}: {} modules in {} layers", graph.modules.len(), layers.len());
@@ -44,16 +59,17 @@ impl Layers {
     }
 }
 
-/// The imports between the top-level modules of one crate.
+/// The imports between the children of one module, or of the root of a crate.
 struct ModuleGraph {
     /// For each module, the modules that it imports, with the first such import.
     modules: BTreeMap<String, BTreeMap<String, Import>>,
 }
 
 impl ModuleGraph {
-    fn read(directory: &Path) -> Result<Self, Error> {
+    /// Reads the children of the module `parent` of the crate in `directory`.
+    fn read(directory: &Path, parent: &[String]) -> Result<Self, Error> {
         let mut modules: BTreeMap<String, BTreeMap<String, Import>> = BTreeMap::new();
-        for import in imports_of(directory)? {
+        for import in imports_of(directory, parent)? {
             modules.entry(import.to.clone()).or_default();
             let imports = modules.entry(import.from.clone()).or_default();
             if import.from != import.to {
@@ -61,6 +77,15 @@ impl ModuleGraph {
             }
         }
         Ok(Self { modules })
+    }
+
+    /// Reads a graph for the folder of a top-level `module`, and for each folder below it.
+    fn read_nested(directory: &Path, module: &str) -> Result<Vec<(String, Self)>, Error> {
+        let mut graphs = Vec::new();
+        for parent in folders_in(directory, module)? {
+            graphs.push((parent.join("::"), Self::read(directory, &parent)?));
+        }
+        Ok(graphs)
     }
 
     /// Returns the layers from the bottom up. Each module imports only from lower layers.

@@ -1,7 +1,7 @@
-//! Finds the imports between a crate's top-level modules in its tokens: `use` declarations, and
+//! Finds the imports between sibling modules in a crate's tokens: `use` declarations, and
 //! paths in code and macros.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
 use crate::error::Error;
 
-/// An import of one top-level module by another.
+/// An import of one module by another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Import {
     pub(super) from: String,
@@ -18,28 +18,54 @@ pub(super) struct Import {
     pub(super) location: String,
 }
 
-/// Returns all imports of the crate in `directory`, including those within a module.
-pub(super) fn imports_of(directory: &Path) -> Result<Vec<Import>, Error> {
+/// Returns the imports between the children of the module `parent`, including those within a child.
+/// An empty `parent` is the root of the crate in `directory`.
+pub(super) fn imports_of(directory: &Path, parent: &[String]) -> Result<Vec<Import>, Error> {
     let source = directory.join("src");
     let library = source.join("lib.rs");
     let root = if library.exists() { library } else { source.join("main.rs") };
     // A name that the crate root re-exports belongs to the module that defines it.
     let exported = exported_by(&tokens(&root)?);
+    let folder = source.join(parent.join("/"));
+    // With the extension, it differs from the name of any child.
+    let own_file = format!("{}.rs", parent.join("/"));
     let mut imports = Vec::new();
-    for file in source_files(&source)? {
-        let relative = file.strip_prefix(&source).unwrap_or(&file);
-        let module = module_of(relative);
-        let Some(from) = module.first().cloned() else { continue };
-        let mut paths = Vec::new();
+    for file in source_files(&folder)? {
+        let module = module_of(file.strip_prefix(&source).unwrap_or(&file));
+        let Some(from) = module.get(parent.len()) else { continue };
+        // Each module refers to itself, so that one without imports is listed too.
+        let mut paths = vec![(module.clone(), 1)];
         collect(&tokens(&file)?, &module, &mut paths);
         for (path, line) in paths {
-            let Some(first) = path.first() else { continue };
-            let Some(to) = exported.get(first).or(Some(first)).cloned() else { continue };
             let location = format!("{}:{line}", file.display());
-            imports.push(Import { from: from.clone(), to, location });
+            let to = match path.strip_prefix(parent) {
+                None => continue,
+                Some([]) if parent.is_empty() => continue,
+                Some([first, ..]) if parent.is_empty() => exported.get(first).unwrap_or(first),
+                Some([first, ..]) if folder.join(format!("{first}.rs")).exists() => first,
+                // An item of the parent's own file. That declares the child, which closes a cycle.
+                Some(_) => {
+                    let location = source.join(&own_file).display().to_string();
+                    imports.push(Import { from: own_file.clone(), to: from.clone(), location });
+                    &own_file
+                }
+            };
+            imports.push(Import { from: from.clone(), to: to.clone(), location });
         }
     }
     Ok(imports)
+}
+
+/// Returns the paths of a top-level `module` and of all modules below it that have children.
+pub(super) fn folders_in(directory: &Path, module: &str) -> Result<BTreeSet<Vec<String>>, Error> {
+    let source = directory.join("src");
+    let mut folders = BTreeSet::new();
+    for file in source_files(&source.join(module))? {
+        let mut path = module_of(file.strip_prefix(&source).unwrap_or(&file));
+        path.pop();
+        folders.insert(path);
+    }
+    Ok(folders)
 }
 
 /// The module path of a file: `["tls", "tickets"]` for `tls/tickets.rs`, and none for the root.
