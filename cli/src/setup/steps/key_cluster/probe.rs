@@ -15,7 +15,6 @@ use rustls::{CertificateError, ClientConfig, ClientConnection, RootCertStore, St
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use time::OffsetDateTime;
-use time::format_description::well_known::Rfc2822;
 
 use super::credentials::Credentials;
 use super::members::{CLIENT_PORT, Members, PEER_PORT};
@@ -26,6 +25,9 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Enough for the list of 64 members.
 const MAX_RESPONSE_LEN: u64 = 256 * 1024;
+
+/// etcd sends about ten.
+const MAX_HEADERS: usize = 64;
 
 pub(crate) const CLOCK_ADVICE: &str = "compare the clocks of both machines (date -u), correct the \
                                        wrong one, and run this command again";
@@ -175,21 +177,61 @@ fn connect(address: &Address, port: u16) -> Result<TcpStream, Failure> {
 /// Returns a response's JSON body, and its `Date` header. It reads no further, because etcd may
 /// wait five seconds before it closes the connection.
 fn read_response<T: DeserializeOwned>(mut reader: impl BufRead) -> io::Result<(T, OffsetDateTime)> {
-    let mut lines = reader.by_ref().lines();
-    let status = lines.next().ok_or_else(|| io::Error::other("it closed the connection"))??;
-    if status.split(' ').nth(1) != Some("200") {
-        return Err(io::Error::other(printable(&status)));
-    }
-    let mut date = None;
-    for line in lines {
-        let line = line?;
-        if line.is_empty() {
-            break;
-        }
-        if let Some(text) = line.strip_prefix("Date: ") {
-            date = OffsetDateTime::parse(text, &Rfc2822).ok();
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        if reader.read_until(b'\n', &mut head)? == 0 {
+            return Err(io::Error::other("it closed the connection"));
         }
     }
-    let date = date.ok_or_else(|| io::Error::other("its response has no date"))?;
+    let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
+    let mut response = httparse::Response::new(&mut headers);
+    if let Err(error) = response.parse(&head) {
+        return Err(io::Error::other(format!("its response is not HTTP: {error}")));
+    }
+    if response.code != Some(200) {
+        let head = String::from_utf8_lossy(&head);
+        return Err(io::Error::other(printable(head.lines().next().unwrap_or_default())));
+    }
+    let date = response.headers.iter().find(|header| header.name.eq_ignore_ascii_case("date"));
+    let Some(date) = date.and_then(|date| parse_date(date.value)) else {
+        return Err(io::Error::other("its response has no date"));
+    };
     Ok((T::deserialize(&mut serde_json::Deserializer::from_reader(reader))?, date))
+}
+
+fn parse_date(value: &[u8]) -> Option<OffsetDateTime> {
+    let date = httpdate::parse_http_date(str::from_utf8(value).ok()?).ok()?;
+    Some(date.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DATE: &str = "Date: Sun, 09 Sep 2001 01:46:40 GMT\r\n";
+
+    #[test]
+    fn a_members_response_is_read_up_to_the_end_of_its_json() {
+        let text = format!("HTTP/1.0 200 OK\r\n{DATE}\r\n{{\"etcdserver\":\"3.5.16\"}}unread");
+        let mut rest = text.as_bytes();
+        let (versions, date): (Versions, _) = read_response(&mut rest).unwrap();
+        assert_eq!(versions.etcdserver, "3.5.16");
+        assert_eq!(date.unix_timestamp(), 1_000_000_000);
+        assert_eq!(rest, b"unread");
+    }
+
+    #[test]
+    fn a_members_unusable_response_is_explained() {
+        for (text, expected) in [
+            ("", "it closed the connection"),
+            ("HTTP/1.0 200 OK\r\n", "it closed the connection"),
+            ("SSH-2.0-OpenSSH\r\n\r\n", "its response is not HTTP: invalid HTTP version"),
+            ("HTTP/1.0 503 Service Unavailable\r\n\r\n", "HTTP/1.0 503 Service Unavailable"),
+            ("HTTP/1.0 200 OK\r\n\r\n{}", "its response has no date"),
+            ("HTTP/1.0 200 OK\r\nDate: today\r\n\r\n{}", "its response has no date"),
+        ] {
+            let error = read_response::<Versions>(text.as_bytes()).err().unwrap();
+            assert_eq!(error.to_string(), expected, "{text:?}");
+        }
+    }
 }
