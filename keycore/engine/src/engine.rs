@@ -365,8 +365,6 @@ impl Engine {
             return Ok(());
         }
         self.end_handover(now)
-            .and_then(|()| self.confirm_admission(now))
-            .and_then(|()| self.confirm_upgrade(now))
             .and_then(|()| self.expire_prepared_shares(now))
             .and_then(|()| self.end_untied_sessions(now))
             .and_then(|()| self.correct_deletion_dates(now))

@@ -26,7 +26,7 @@ use keycore_store::{IndexTag, Revision};
 use keycore_sync::lock;
 use keycore_wire::{
     Attribute, Attributes, GenerateKey, GivenNames, IdempotencyKey, ImportKey, KeyAlgorithm, KeyId,
-    KeyInfo, KeyLabel, KeyOptions, KeyPage, KeySelector, KeyTemplate, KeyType, ListKeys, MAX_PAGE,
+    KeyInfo, KeyLabel, KeyOptions, KeyPage, KeySelector, KeyTemplate, ListKeys, MAX_PAGE,
     PublicKeyReply, RefusalCode, SpkiSha256, UnwrapFamily, UserId,
 };
 
@@ -305,7 +305,6 @@ fn store_records(
         user_index::check_exists(txn, owner)?;
         check_label_and_limits(txn, engine, new)?;
         check_pair_is_new(txn, &public)?;
-        check_readable_everywhere(txn, engine, &public.info, new.options)?;
         in_device::record_location(txn, &public.info, generated)?;
         if let Some((approval, query)) = new.approval {
             approval.consume(txn, query)?;
@@ -327,27 +326,6 @@ fn store_records(
         Some(created) => replay(created, new, public.info.algorithm, Some(public.info.check_value)),
         None => Ok(public.info),
     }
-}
-
-/// Refuses a key whose records name ML-KEM while a machine may have engines of 0.7.0. Those could
-/// no longer list or delete the keys of its owner.
-fn check_readable_everywhere(
-    txn: &mut Transaction<'_>,
-    engine: &Engine,
-    key: &KeyInfo,
-    options: &KeyOptions,
-) -> Result<(), Denial> {
-    let names_ml_kem = key.algorithm.is_ml_kem()
-        || options.restrictions.wraps.contains(&KeyType::MlKem)
-        || options.restrictions.unwraps.contains(&KeyType::MlKem);
-    if names_ml_kem && let Some(number) = engine.unconfirmed_machine(txn)? {
-        let detail = format!(
-            "machine {number} has not confirmed that it can read ML-KEM keys; upgrade and start \
-             it, or remove it with hsm cluster forget"
-        );
-        return Err(Denial::new(RefusalCode::MechanismNotOffered, detail));
-    }
-    Ok(())
 }
 
 /// Checks that the user does not have the same key pair already. Session keys may be duplicates.

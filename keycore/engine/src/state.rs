@@ -10,7 +10,7 @@ pub(crate) mod devices;
 pub(crate) mod follow;
 pub(crate) mod identity;
 pub(crate) mod left_behind;
-pub(crate) mod machines;
+mod machines;
 pub(crate) mod messages;
 pub(crate) mod position;
 pub(crate) mod preflight;
@@ -18,7 +18,6 @@ mod recent_signatures;
 mod session_limits;
 pub(crate) mod store_problem;
 pub(crate) mod unsealing;
-mod upgraded;
 mod warnings;
 pub(crate) mod zeroized;
 

@@ -3,14 +3,13 @@
 
 use keycore_audit::Peer;
 use keycore_wire::{
-    AdmitClient, ClientInfo, ClientName, ClientPage, Contact, ListClients, MAX_PAGE, RefusalCode,
+    AdmitClient, ClientInfo, ClientName, ClientPage, ListClients, MAX_PAGE, RefusalCode,
     RemoveClient, Role, TRUST_ANCHOR_USER, UserId,
 };
 
 use crate::denial::Denial;
-use crate::options::Now;
 use crate::policy::Permission;
-use crate::state::{Engine, machines};
+use crate::state::Engine;
 use crate::store::client_records::{AdmissionRequired, ClientRecord, record_id};
 use crate::store::read::PlainRecord;
 use crate::store::records::{SINGLETON_ID, User};
@@ -47,7 +46,7 @@ pub(crate) fn list(
     Ok(ClientPage {
         previous_anchor: previous.map(|it| it.trust_anchor().to_vec()).unwrap_or_default(),
         trust_anchor: identity.map(|it| it.trust_anchor().to_vec()).unwrap_or_default(),
-        enforced_by: required.map(|required| required.content.enforced_by),
+        enforced_by: required.is_some().then(|| machine_numbers(engine)),
         clients,
         more,
     })
@@ -158,22 +157,21 @@ pub(crate) fn require_admission(
     peer: Option<Peer>,
 ) -> Result<(), Denial> {
     check_is_trust_anchor(engine, permission, peer)?;
-    engine.transact(|txn| confirm(txn, engine.options.machine()))
-}
-
-impl Engine {
-    /// Records once that this machine enforces the admission of clients, if that is required.
-    pub(crate) fn confirm_admission(&self, now: Now) -> Result<(), Denial> {
-        let can_commit = matches!(self.contact(now), Contact::Alone | Contact::InTouch);
-        if !self.requires_admission() || !can_commit {
+    engine.transact(|txn| {
+        if txn.load::<AdmissionRequired>(SINGLETON_ID)?.is_some() {
             return Ok(());
         }
-        self.transact(|txn| confirm(txn, self.options.machine()))
-    }
+        txn.put(SINGLETON_ID, None, &AdmissionRequired::default(), Vec::new(), None)
+    })
 }
 
-fn confirm(txn: &mut Transaction<'_>, machine: u16) -> Result<(), Denial> {
-    machines::confirm(txn, machine, |required: &mut AdmissionRequired| &mut required.enforced_by)
+/// Returns the numbers of all machines. Without a shared store, this is the only one.
+fn machine_numbers(engine: &Engine) -> Vec<u16> {
+    let machines = engine.machines();
+    if machines.is_empty() {
+        return vec![engine.options.machine()];
+    }
+    machines.iter().map(|status| status.machine).collect()
 }
 
 fn find_named(

@@ -92,36 +92,18 @@ pub(crate) fn set_certificate(
     };
     engine.transact_as(permission, |txn| {
         check_requester(engine, permission, txn)?;
-        if install(txn, &certificate, &valid.spki, previous)? != SINGLETON_ID {
-            check_upgraded(engine, txn)?;
-        }
-        Ok(())
+        install(txn, &certificate, &valid.spki, previous)
     })?;
     lifecycle::status(engine, permission)
 }
 
-/// Fails if the cluster has a P-256 key, and another machine may be unable to use its successor.
-fn check_upgraded(engine: &Engine, txn: &mut Transaction<'_>) -> Result<(), Denial> {
-    if engine.has_p256_identity()
-        && let Some(number) = engine.unconfirmed_machine(txn)?
-    {
-        let detail = format!(
-            "machine {number} has not confirmed that it can use the cluster's new key; upgrade \
-             and start it, or renew the present key with hsm cluster csr --key-type p256"
-        );
-        return Err(Denial::new(RefusalCode::InvalidCertificate, detail));
-    }
-    Ok(())
-}
-
 /// Makes `certificate` the current one, and deletes the keys and certificates that are not kept.
-/// Returns the id of its record.
 fn install(
     txn: &mut Transaction<'_>,
     certificate: &ClusterCertificate,
     spki: &[u8],
     previous: Previous,
-) -> Result<RecordId, Denial> {
+) -> Result<(), Denial> {
     let keys = txn.scan::<IdentityKey>(None, None, MAX_KEYS)?;
     let certificates = txn.scan::<ClusterCertificate>(None, None, MAX_KEYS)?;
     let mut matching = None;
@@ -152,8 +134,7 @@ fn install(
         txn.delete::<ClusterCertificate>(old.id, old.version);
     }
     let before = certificates.iter().find(|it| it.id == id).map(|it| it.version);
-    txn.put(id, before, certificate, Vec::new(), None)?;
-    Ok(id)
+    txn.put(id, before, certificate, Vec::new(), None)
 }
 
 /// Returns the identity that stays beside a new one from `anchor`.

@@ -1,12 +1,9 @@
-//! The machines that share the store, and the records in which they confirm something.
+//! The machines that share the store.
 
 use keycore_link::ObservedMachine;
 use keycore_wire::MachineStatus;
 
-use crate::denial::Denial;
 use crate::state::Engine;
-use crate::store::records::{Content, SINGLETON_ID};
-use crate::store::transaction::Transaction;
 
 impl Engine {
     /// Returns the status of each machine. Without a shared store, there are none.
@@ -16,24 +13,6 @@ impl Engine {
             None => Vec::new(),
         }
     }
-}
-
-/// Adds `machine` to the list that `confirmed` selects in the only record of its kind. Writes
-/// nothing if the list has it.
-pub(crate) fn confirm<T: Content + Default>(
-    txn: &mut Transaction<'_>,
-    machine: u16,
-    confirmed: fn(&mut T) -> &mut Vec<u16>,
-) -> Result<(), Denial> {
-    let found = txn.load::<T>(SINGLETON_ID)?;
-    let version = found.as_ref().map(|found| found.version);
-    let mut record = found.map(|found| found.content).unwrap_or_default();
-    let machines = confirmed(&mut record);
-    if machines.contains(&machine) {
-        return Ok(());
-    }
-    machines.push(machine);
-    txn.put(SINGLETON_ID, version, &record, Vec::new(), None)
 }
 
 fn status(observed: ObservedMachine) -> MachineStatus {

@@ -31,9 +31,8 @@ impl Content for ClientRecord {
 /// Exists if only certificates with a [`ClientRecord`] may connect.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct AdmissionRequired {
-    /// The machines whose engines have confirmed that they obey it. An engine of a release that
-    /// doesn't know these records would report them as applied all the same.
-    pub(crate) enforced_by: Vec<u16>,
+    /// Unused, but part of the stored format. Engines of 0.8.0 add their machines to it.
+    enforced_by: Vec<u16>,
 }
 
 impl Content for AdmissionRequired {

@@ -498,18 +498,3 @@ fn the_p256_key_is_replaced_only_once_every_machine_has_confirmed_its_release() 
     }
     ca.set(&mut root, &new).unwrap();
 }
-
-#[test]
-fn an_ml_kem_key_is_stored_only_once_every_machine_has_confirmed_its_release() {
-    let cluster = Cluster::active(1);
-    let mut web = cluster.engines[0].client_of("web");
-    let request = generate(KeyAlgorithm::MlKem768, Attributes::ENCRYPT, "kem");
-    for (engine, machine) in cluster.engines.iter().zip(&cluster.machines).skip(1) {
-        let refusal = web.call(&request).unwrap_err();
-        assert!(refusal.detail.contains(&format!("machine {} ", machine.number())), "{refusal}");
-        cluster.advance(Duration::ZERO);
-        engine.engine.run_maintenance(engine.now()).unwrap();
-        cluster.advance(Duration::ZERO);
-    }
-    web.call(&request).unwrap();
-}

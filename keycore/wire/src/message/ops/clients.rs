@@ -30,7 +30,7 @@ pub struct ClientPage {
     /// The CA that this one replaces, while the engines also accept its clients; otherwise empty.
     #[serde(with = "serde_bytes")]
     pub previous_anchor: Vec<u8>,
-    /// The machines whose engines have confirmed that they refuse all other clients. It is `None`
+    /// The machines that refuse all other clients, which are all of the cluster. It is `None`
     /// before [`RequireAdmission`].
     pub enforced_by: Option<Vec<u16>>,
     /// The clients of this page.
