@@ -151,7 +151,7 @@ fn protocol_message(error: &ProtocolError) -> String {
         ProtocolError::HelloRefused(refusal) if refusal.code == RefusalCode::PermissionDenied => {
             format!("access denied: {refusal}")
         }
-        ProtocolError::HelloRefused(_) => error.to_string(),
+        ProtocolError::HelloRefused(_) | ProtocolError::IncompatibleRelease(_) => error.to_string(),
         _ => format!("broken engine: {error}"),
     }
 }

@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use hsm_hosts::fake_engine::{RequestFrame, hello, next_request};
 use keycore_wire::{
-    ClusterState, Contact, Done, HelloReply, Limits, MachineList, Position, RandomBytes, Refusal,
-    RefusalCode, Reply, Request, Role, Secret, SessionGrant, SessionToken, Signature, UnixMillis,
-    UserId, VERSION_WITH_POSITIONS,
+    ClusterState, Contact, Done, Limits, MachineList, Position, RandomBytes, Refusal, RefusalCode,
+    Reply, Request, Role, Secret, SessionGrant, SessionToken, Signature, UnixMillis, UserId,
 };
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -133,8 +132,8 @@ pub(crate) struct Behaviour {
     pub(crate) max_in_flight: Cell<u16>,
     pub(crate) connections: Cell<usize>,
     pub(crate) reads: Cell<usize>,
-    /// The position in replies. Without one, the engine only supports protocol version 1.
-    pub(crate) position: Cell<Option<Position>>,
+    /// The position in replies.
+    pub(crate) position: Cell<Position>,
     /// The position in the last request.
     pub(crate) seen: Cell<Position>,
     /// Connections that were accepted at a lower value get no replies.
@@ -188,11 +187,11 @@ impl FakeEngine {
         *self.behaviour.script.borrow_mut() = Box::new(script);
     }
 
-    /// Makes the engine report this position, on connections that are opened from now on.
+    /// Makes the engine report this position.
     pub(crate) fn set_position(&self, restored_at: u64, revision: u64) -> Position {
         let history = keycore_wire::History { cluster: 1, restored_at };
         let position = Position { history, revision };
-        self.behaviour.position.set(Some(position));
+        self.behaviour.position.set(position);
         position
     }
 
@@ -287,9 +286,9 @@ async fn serve(
         if epoch != behaviour.epoch.get() {
             bytes.clear();
         }
-        while let Some(mut frame) = next_request(&mut bytes) {
-            if user.has_positions {
-                behaviour.seen.set(frame.take_position());
+        while let Some(frame) = next_request(&mut bytes) {
+            if let Some(position) = frame.position() {
+                behaviour.seen.set(position);
             }
             for (delay, bytes) in handle_request(behaviour, cluster, &mut user, &frame) {
                 if delay.is_zero() {
@@ -316,7 +315,6 @@ async fn serve(
 #[derive(Default)]
 struct User {
     token: Option<Vec<u8>>,
-    has_positions: bool,
 }
 
 fn handle_request(
@@ -331,11 +329,11 @@ fn handle_request(
     let mut reply = Vec::new();
     let mut reply_delay = Duration::ZERO;
     let mut times = 1;
-    let position = behaviour.position.get().filter(|_| user.has_positions);
+    let position = behaviour.position.get();
     match action {
         Action::Ignore => return Vec::new(),
         Action::Bytes(bytes) => return vec![(reply_delay, bytes)],
-        Action::Body(body) => return vec![(reply_delay, frame.raw_reply(&body))],
+        Action::Body(body) => return vec![(reply_delay, frame.raw_reply(&body, position))],
         Action::Refuse(code) => Reply::encode(&Err(Refusal::new(code, "as scripted")), &mut reply),
         Action::Reply => {}
         Action::Delay(delay) => reply_delay = delay,
@@ -347,10 +345,7 @@ fn handle_request(
         }
         Reply::encode(&reply_to(behaviour, cluster, user, &request), &mut reply);
     }
-    if let Some(position) = position {
-        position.append_to(&mut reply);
-    }
-    (0..times).map(|_| (reply_delay, frame.raw_reply(&reply))).collect()
+    (0..times).map(|_| (reply_delay, frame.raw_reply(&reply, position))).collect()
 }
 
 fn reply_to(
@@ -371,19 +366,9 @@ fn reply_to(
     match request {
         Request::Hello(_) => {
             let limits = Limits { max_frame: 70_000, max_in_flight: behaviour.max_in_flight.get() };
-            user.has_positions = behaviour.position.get().is_some();
-            return Ok(match hello(ClusterState::Active, limits) {
-                Reply::Hello(hello) if user.has_positions => {
-                    Reply::Hello(HelloReply { version: VERSION_WITH_POSITIONS, ..hello })
-                }
-                hello => hello,
-            });
+            return Ok(hello(ClusterState::Active, limits));
         }
-        _ if behaviour
-            .position
-            .get()
-            .is_some_and(|own| behaviour.seen.get().history.supersedes(own.history)) =>
-        {
+        _ if behaviour.seen.get().history.supersedes(behaviour.position.get().history) => {
             return Err(Refusal::new(RefusalCode::Superseded, "the cluster was restored"));
         }
         Request::ContinueSession(earlier) => {

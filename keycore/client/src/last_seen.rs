@@ -78,15 +78,11 @@ impl LastSeen {
     }
 
     /// Records the reply to a change. A refusal counts too, because a client that gets a conflict
-    /// reads again. An engine of protocol version 1 reports no position.
-    pub(crate) fn on_change(&self, position: Option<Position>) {
-        match position {
-            Some(position) if position.history == self.history() => {
-                self.revision.fetch_max(position.revision, SeqCst);
-                self.last_change.fetch_max(position.revision, SeqCst);
-            }
-            Some(_) => {}
-            None => self.revision.store(Position::LATEST, SeqCst),
+    /// reads again.
+    pub(crate) fn on_change(&self, position: Position) {
+        if position.history == self.history() {
+            self.revision.fetch_max(position.revision, SeqCst);
+            self.last_change.fetch_max(position.revision, SeqCst);
         }
     }
 
@@ -146,20 +142,18 @@ mod tests {
     fn only_changes_raise_the_revision_and_handshakes_never_carry_it() {
         let seen = client();
         seen.on_success(10, at(1, 0, 30));
-        seen.on_change(Some(at(1, 0, 20)));
-        seen.on_change(Some(at(1, 0, 15)));
+        seen.on_change(at(1, 0, 20));
+        seen.on_change(at(1, 0, 15));
         assert_eq!(seen.for_request(Order::Read), at(1, 0, 20));
         assert_eq!(seen.for_request(Order::History), at(1, 0, 0));
         assert_eq!(seen.for_request(Order::Any), Position::default());
-        seen.on_change(None);
-        assert_eq!(seen.for_request(Order::Read), at(1, 0, Position::LATEST));
     }
 
     #[test]
     fn a_later_process_continues_from_the_last_change() {
         let earlier = client();
         assert_eq!(earlier.last_change(), None);
-        earlier.on_change(Some(at(1, 0, 20)));
+        earlier.on_change(at(1, 0, 20));
         let later = client();
         for change in [earlier.last_change().unwrap(), at(1, 0, 15), at(1, 7, 30)] {
             later.include(change);
@@ -171,7 +165,7 @@ mod tests {
     fn discarded_changes_lower_the_revision_but_a_late_reply_does_not() {
         let seen = client();
         seen.on_success(10, at(1, 0, 5));
-        seen.on_change(Some(at(1, 0, 6)));
+        seen.on_change(at(1, 0, 6));
         seen.on_success(10, at(1, 0, 5));
         assert_eq!(seen.for_request(Order::Read), at(1, 0, 6));
     }
@@ -183,7 +177,7 @@ mod tests {
         seen.on_success(Position::LATEST, at(1, 7, 3));
         for previous_or_sealed in [at(1, 0, 12), at(0, 0, 0)] {
             seen.on_success(3, previous_or_sealed);
-            seen.on_change(Some(previous_or_sealed));
+            seen.on_change(previous_or_sealed);
         }
         assert_eq!(seen.for_request(Order::Change), at(1, 7, 3));
         seen.on_success(0, at(2, 0, 1));

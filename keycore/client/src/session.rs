@@ -10,7 +10,7 @@ use std::sync::Arc;
 use keycore_wire::frame::{FrameError, HEADER, MAX_FRAME, MAX_HELLO_FRAME};
 use keycore_wire::{
     ContinueSession, Hello, HelloReply, History, Limits, Login, Operation, Position, Refusal,
-    Reply, ReplyError, Resume, SessionGrant, VERSION, VERSION_WITH_POSITIONS, WipedVec,
+    RefusalCode, Reply, ReplyError, Resume, SessionGrant, VERSION_WITH_POSITIONS, WipedVec,
     decode_reply, encode_request, request_len,
 };
 use slab::Slab;
@@ -39,9 +39,8 @@ pub(crate) struct Session<T> {
     /// The upper half of the next request id. It keeps a duplicate reply from matching the next
     /// request in the same slot.
     generation: u16,
+    /// Known once the hello is answered. All later frames end with a position.
     limits: Option<Limits>,
-    /// Whether frames end with a position, as the hello has negotiated.
-    has_positions: bool,
     /// The history in the engine's last reply.
     history: History,
     last_seen: Arc<LastSeen>,
@@ -91,6 +90,8 @@ pub(crate) enum ProtocolError {
     Undecodable(&'static str),
     #[error("it refused the hello: {0}")]
     HelloRefused(Refusal),
+    #[error("it is from an incompatible release ({0}); upgrade the older program")]
+    IncompatibleRelease(Refusal),
     #[error("it chose protocol version {0}, which was not offered")]
     Version(u16),
 }
@@ -113,14 +114,17 @@ impl<T> Session<T> {
             in_flight: Slab::new(),
             generation: 0,
             limits: None,
-            has_positions: false,
             history: History::default(),
             last_seen: Arc::default(),
             login_order: Order::Any,
         };
         let end = (0..=64).rev().find(|&index| client_name.is_char_boundary(index)).unwrap_or(0);
         let name = client_name.get(..end).unwrap_or(client_name);
-        let hello = Hello { max_version: VERSION_WITH_POSITIONS, ..Hello::new(name) };
+        let hello = Hello {
+            min_version: VERSION_WITH_POSITIONS,
+            max_version: VERSION_WITH_POSITIONS,
+            ..Hello::new(name)
+        };
         session.send(Expected::Hello, &encode(&hello), false, Order::Any);
         session
     }
@@ -240,7 +244,7 @@ impl<T> Session<T> {
         if self.in_flight.get(slot).is_none_or(|request| request.id != id) {
             return Err(ProtocolError::UnknownRequest(id));
         }
-        let body = self.record_position(slot, body)?;
+        let body = if self.limits.is_some() { self.record_position(slot, body)? } else { body };
         match self.in_flight.remove(slot).expected {
             Expected::Request(tag) => {
                 Ok(Some(Event::Reply { tag, body: self.incoming.bytes(body) }))
@@ -266,18 +270,12 @@ impl<T> Session<T> {
         content: Range<usize>,
     ) -> Result<Range<usize>, ProtocolError> {
         let InFlight { ref expected, order, revision, .. } = self.in_flight[slot];
-        let mut body = self.incoming.bytes(content.clone());
-        let mut position = None;
-        if self.has_positions {
-            let (before, reported) =
-                Position::split(body).ok_or(ProtocolError::Undecodable("a request"))?;
-            body = before;
-            position = Some(reported);
-            self.history = reported.history;
-            let counts = order != Order::Any || matches!(expected, Expected::Login(_));
-            if counts && Reply::is_success(body) {
-                self.last_seen.on_success(revision, reported);
-            }
+        let (body, position) = Position::split(self.incoming.bytes(content.clone()))
+            .ok_or(ProtocolError::Undecodable("a request"))?;
+        self.history = position.history;
+        let counts = order != Order::Any || matches!(expected, Expected::Login(_));
+        if counts && Reply::is_success(body) {
+            self.last_seen.on_success(revision, position);
         }
         if order == Order::Change {
             self.last_seen.on_change(position);
@@ -288,14 +286,16 @@ impl<T> Session<T> {
     fn on_hello(&mut self, body: Range<usize>) -> Result<Event<'_, T>, ProtocolError> {
         let reply =
             decode_reply::<Hello<'_>>(self.incoming.bytes(body)).map_err(|error| match error {
+                ReplyError::Refused(refusal) if refusal.code == RefusalCode::UnsupportedVersion => {
+                    ProtocolError::IncompatibleRelease(refusal)
+                }
                 ReplyError::Refused(refusal) => ProtocolError::HelloRefused(refusal),
                 ReplyError::Undecodable { operation } => ProtocolError::Undecodable(operation),
             })?;
-        if !(VERSION..=VERSION_WITH_POSITIONS).contains(&reply.version) {
+        if reply.version != VERSION_WITH_POSITIONS {
             return Err(ProtocolError::Version(reply.version));
         }
         self.limits = Some(reply.limits);
-        self.has_positions = reply.version == VERSION_WITH_POSITIONS;
         Ok(Event::Hello(reply))
     }
 
@@ -319,7 +319,7 @@ impl<T> Session<T> {
     }
 
     fn check_can_send(&self, body: &[u8], reserved: usize) -> Result<(), SendError> {
-        let length = HEADER + body.len() + if self.has_positions { Position::LEN } else { 0 };
+        let length = HEADER + body.len() + Position::LEN;
         if self.limits.is_some() && length > self.frame_limit() {
             return Err(SendError::TooLong { length, limit: self.frame_limit() });
         }
@@ -333,7 +333,7 @@ impl<T> Session<T> {
         let id = u32::from(self.generation) << 16 | (entry.key() as u32 & 0xffff);
         self.generation = self.generation.wrapping_add(1);
         entry.insert(InFlight { id, expected, order, revision: position.revision });
-        self.outgoing.frame(id, body, self.has_positions.then_some(position), secret);
+        self.outgoing.frame(id, body, self.limits.is_some().then_some(position), secret);
     }
 
     fn frame_limit(&self) -> usize {

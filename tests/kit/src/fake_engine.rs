@@ -3,16 +3,24 @@
 //! This module does no I/O, so it suits both blocking and asynchronous servers.
 
 use keycore_wire::frame::{self, MAX_FRAME};
-use keycore_wire::{ClusterState, HelloReply, Limits, Position, Refusal, Reply, Request, VERSION};
+use keycore_wire::{
+    ClusterState, HelloReply, Limits, Position, Refusal, Reply, Request, VERSION_WITH_POSITIONS,
+};
 
 /// Removes the first complete frame from `received`, and returns its request.
 ///
 /// # Panics
 ///
-/// If the frame is too large.
+/// If the frame is too large, or a request other than the hello has no position.
 pub fn next_request(received: &mut Vec<u8>) -> Option<RequestFrame> {
     let (frame, consumed) = frame::split(received, MAX_FRAME).expect("a valid frame")?;
-    let request = RequestFrame { id: frame.id, body: frame.body.to_vec() };
+    let (body, position) = if let Ok(Request::Hello(_)) = Request::decode(frame.body) {
+        (frame.body, None)
+    } else {
+        let (body, position) = Position::split(frame.body).expect("a position");
+        (body, Some(position))
+    };
+    let request = RequestFrame { id: frame.id, body: body.to_vec(), position };
     received.drain(..consumed);
     Some(request)
 }
@@ -21,18 +29,13 @@ pub fn next_request(received: &mut Vec<u8>) -> Option<RequestFrame> {
 pub struct RequestFrame {
     id: u32,
     body: Vec<u8>,
+    position: Option<Position>,
 }
 
 impl RequestFrame {
-    /// Removes and returns the position that follows a request in protocol version 2.
-    ///
-    /// # Panics
-    ///
-    /// If there is none.
-    pub fn take_position(&mut self) -> Position {
-        let (body, position) = Position::split(&self.body).expect("a position");
-        self.body.truncate(body.len());
-        position
+    /// Returns the position that the request was sent with. The hello has none.
+    pub fn position(&self) -> Option<Position> {
+        self.position
     }
 
     /// Decodes the request.
@@ -48,14 +51,17 @@ impl RequestFrame {
     pub fn reply(&self, reply: &Result<Reply, Refusal>) -> Vec<u8> {
         let mut body = Vec::new();
         Reply::encode(reply, &mut body);
-        self.raw_reply(&body)
+        self.raw_reply(&body, Position::default())
     }
 
-    /// Like [`Self::reply`], with an arbitrary body.
-    pub fn raw_reply(&self, body: &[u8]) -> Vec<u8> {
+    /// Like [`Self::reply`], with an arbitrary body and the engine's position.
+    pub fn raw_reply(&self, body: &[u8], position: Position) -> Vec<u8> {
         let mut bytes = Vec::new();
         frame::append::<()>(&mut bytes, self.id, |out| {
             out.extend_from_slice(body);
+            if self.position.is_some() {
+                position.append_to(out);
+            }
             Ok(())
         })
         .expect("the closure does not fail");
@@ -63,7 +69,13 @@ impl RequestFrame {
     }
 }
 
-/// Returns replica 0's reply to `Hello`, with the basic protocol version.
+/// Returns replica 0's reply to `Hello`.
 pub fn hello(state: ClusterState, limits: Limits) -> Reply {
-    Reply::Hello(HelloReply { version: VERSION, cluster: None, state, replica: 0, limits })
+    Reply::Hello(HelloReply {
+        version: VERSION_WITH_POSITIONS,
+        cluster: None,
+        state,
+        replica: 0,
+        limits,
+    })
 }

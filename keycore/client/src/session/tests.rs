@@ -2,8 +2,8 @@
 
 use keycore_wire::frame::{self, MAX_FRAME};
 use keycore_wire::{
-    ClusterState, Done, HelloReply, Limits, Ping, Refusal, RefusalCode, Reply, Request, Resume,
-    Secret, SessionToken, VERSION, decode_reply,
+    ClusterState, Done, HelloReply, Limits, Ping, Position, Refusal, RefusalCode, Reply, Request,
+    Resume, Secret, SessionToken, VERSION_WITH_POSITIONS, decode_reply,
 };
 use proptest::prelude::{
     Just, ProptestConfig, Strategy, any, prop, prop_assert, prop_assert_eq, proptest,
@@ -16,7 +16,7 @@ const LIMITS: Limits = Limits { max_frame: 60_000, max_in_flight: 8 };
 
 fn hello(limits: Limits) -> Reply {
     Reply::Hello(HelloReply {
-        version: VERSION,
+        version: VERSION_WITH_POSITIONS,
         cluster: None,
         state: ClusterState::Active,
         replica: 0,
@@ -24,14 +24,25 @@ fn hello(limits: Limits) -> Reply {
     })
 }
 
-fn reply(id: u32, result: &Result<Reply, Refusal>) -> Vec<u8> {
+fn encode_frame(id: u32, result: &Result<Reply, Refusal>, position: Option<Position>) -> Vec<u8> {
     let mut bytes = Vec::new();
     frame::append::<()>(&mut bytes, id, |out| {
         Reply::encode(result, out);
+        if let Some(position) = position {
+            position.append_to(out);
+        }
         Ok(())
     })
     .unwrap();
     bytes
+}
+
+fn reply(id: u32, result: &Result<Reply, Refusal>) -> Vec<u8> {
+    encode_frame(id, result, Some(Position::default()))
+}
+
+fn hello_reply(id: u32, result: &Result<Reply, Refusal>) -> Vec<u8> {
+    encode_frame(id, result, None)
 }
 
 /// Takes the bytes that the session wants to send; returns the ids of the requests in them.
@@ -40,7 +51,9 @@ fn written(session: &mut Session<usize>) -> Vec<u32> {
     let bytes = session.unwritten().to_vec();
     let mut rest = bytes.as_slice();
     while let Some((frame, frame_len)) = frame::split(rest, MAX_FRAME).unwrap() {
-        Request::decode(frame.body).unwrap();
+        let is_hello = session.limits.is_none();
+        let body = if is_hello { frame.body } else { Position::split(frame.body).unwrap().0 };
+        Request::decode(body).unwrap();
         ids.push(frame.id);
         rest = &rest[frame_len..];
     }
@@ -77,7 +90,7 @@ fn established(limits: Limits) -> Session<usize> {
     let mut session = Session::new("test");
     let ids = written(&mut session);
     assert_eq!(ids.len(), 1);
-    feed(&mut session, &reply(ids[0], &Ok(hello(limits)))).unwrap();
+    feed(&mut session, &hello_reply(ids[0], &Ok(hello(limits)))).unwrap();
     session
 }
 
@@ -89,6 +102,7 @@ fn nothing_but_the_hello_is_sent_before_it_is_answered() {
     let (frame, _) = frame::split(&bytes, frame::MAX_HELLO_FRAME).unwrap().unwrap();
     let Request::Hello(hello) = Request::decode(frame.body).unwrap() else { panic!() };
     assert!(hello.client.len() <= 64 && hello.client.starts_with("a long name"));
+    assert_eq!((hello.min_version, hello.max_version), (2, 2));
     assert!(!session.has_capacity());
 }
 
@@ -102,7 +116,7 @@ fn respects_the_engine_limits() {
     session.internal_request(7, &Ping).unwrap();
     session.resume(&Resume { token: SessionToken(Secret::new(vec![1; 32])) }).unwrap();
     assert_eq!(session.internal_request(9, &Ping), Err(SendError::Full));
-    let too_long = vec![0; 59_993];
+    let too_long = vec![0; 59_993 - Position::LEN];
     assert_eq!(
         session.request(6, &too_long, false, Order::Any),
         Err(SendError::TooLong { length: 60_001, limit: 60_000 })
@@ -123,7 +137,7 @@ fn an_engine_that_announces_absurd_limits_is_still_usable_and_bounded() {
     assert_eq!(session.request(2, &encode(&Ping), false, Order::Any), Err(SendError::Full));
 
     let mut session = established(Limits { max_frame: u32::MAX, max_in_flight: u16::MAX });
-    let body = vec![0; MAX_FRAME - 8];
+    let body = vec![0; MAX_FRAME - 8 - Position::LEN];
     let accepted =
         (0..100).take_while(|&tag| session.request(tag, &body, false, Order::Any).is_ok()).count();
     assert_eq!(accepted, 8, "at most 1 MiB is buffered");
@@ -151,15 +165,18 @@ fn invalid_hello_replies_are_reported() {
         let id = written(&mut session)[0];
         feed(&mut session, &encode_reply(id)).unwrap_err()
     };
-    let refusal = Refusal::new(RefusalCode::UnsupportedVersion, "version 2 or nothing");
-    let refused = response(&|id| reply(id, &Err(refusal.clone())));
-    assert_eq!(refused.to_string(), "it refused the hello: version 2 or nothing");
+    let refused = |code| response(&|id| hello_reply(id, &Err(Refusal::new(code, "why"))));
+    assert_eq!(refused(RefusalCode::HelloExpected).to_string(), "it refused the hello: why");
     assert_eq!(
-        response(&|id| reply(id, &Ok(Reply::Done(Done)))),
+        refused(RefusalCode::UnsupportedVersion).to_string(),
+        "it is from an incompatible release (why); upgrade the older program"
+    );
+    assert_eq!(
+        response(&|id| hello_reply(id, &Ok(Reply::Done(Done)))),
         ProtocolError::Undecodable("Hello")
     );
     assert!(matches!(
-        response(&|id| reply(id + 1, &Ok(hello(LIMITS)))),
+        response(&|id| hello_reply(id + 1, &Ok(hello(LIMITS)))),
         ProtocolError::UnknownRequest(_)
     ));
     let long = response(&|_| vec![0, 0, 2, 0]);
@@ -168,11 +185,13 @@ fn invalid_hello_replies_are_reported() {
         "before the hello, 512 bytes are the limit: {long}"
     );
     let Reply::Hello(other) = hello(LIMITS) else { panic!() };
-    let other = HelloReply { version: 9, ..other };
-    assert_eq!(
-        response(&|id| reply(id, &Ok(Reply::Hello(other.clone())))),
-        ProtocolError::Version(9)
-    );
+    for version in [1, 9] {
+        let other = HelloReply { version, ..other.clone() };
+        assert_eq!(
+            response(&|id| hello_reply(id, &Ok(Reply::Hello(other.clone())))),
+            ProtocolError::Version(version)
+        );
+    }
 }
 
 #[test]
@@ -206,7 +225,7 @@ proptest! {
         let order: Vec<_> = order.into_iter().filter(|&index| index < lengths.len()).collect();
         for &index in &order {
             frame::append::<()>(&mut bytes, ids[index], |out| {
-                out.resize(out.len() + 1 + lengths[index], 0);
+                out.resize(out.len() + 1 + lengths[index] + Position::LEN, 0);
                 Ok(())
             }).unwrap();
         }

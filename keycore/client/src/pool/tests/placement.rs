@@ -1,7 +1,7 @@
 //! Tests of engine distances, and of adding and removing engines.
 
 use keycore_wire::frame::{self, MAX_FRAME};
-use keycore_wire::{ClusterState, HelloReply, Limits, Reply, UserDelete, VERSION};
+use keycore_wire::{ClusterState, HelloReply, Limits, Reply, UserDelete, VERSION_WITH_POSITIONS};
 use rustls::{ClientConfig, RootCertStore};
 
 use super::*;
@@ -204,7 +204,8 @@ fn two_machines(now: Instant) -> Dispatch {
         let limits = Limits { max_frame: MAX_FRAME as u32, max_in_flight: 256 };
         let cluster = None;
         let state = ClusterState::Active;
-        let reply = HelloReply { version: VERSION, cluster, state, replica: 0, limits };
+        let reply =
+            HelloReply { version: VERSION_WITH_POSITIONS, cluster, state, replica: 0, limits };
         Reply::encode(&Ok(Reply::Hello(reply)), out);
         Ok(())
     })

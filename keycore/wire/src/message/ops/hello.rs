@@ -9,7 +9,7 @@ use crate::message::ops::cluster::ClusterState;
 /// The first bytes of a hello. They let the engine recognize clients of other protocols.
 pub const MAGIC: [u8; 4] = *b"HSMK";
 
-/// The basic protocol version, which every client and engine supports.
+/// The basic protocol version, for programs that need not read their own writes.
 pub const VERSION: u16 = 1;
 
 /// The protocol version in which every frame after the hello's reply ends with a
