@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! token = version (1) ‖ session (16) ‖ user (16) ‖ credential (8) ‖ issued (8) ‖ expires (8)
-//!         [‖ used (8)] ‖ HMAC-SHA256 (32)
+//!         ‖ used (8) ‖ HMAC-SHA256 (32)
 //! ```
 //!
 //! Nothing is stored when a token is issued. It is valid until it expires, until its user is
@@ -15,8 +15,8 @@
 //! With an idle timeout (`session-idle`), resuming returns a new token that carries the time of
 //! this use. The old token keeps its validity. A replica does not see uses at other replicas: an
 //! idle connection expires by its replica's own clock, and a token by the time of its last renewal.
-//! Version 1 tokens have no time of use, which then equals the time of issue. Version 1 is issued
-//! as long as the two are equal.
+//! Engines of 0.8.0 also issue tokens of version 1. These have no time of use, which then equals
+//! the time of issue.
 
 pub(crate) mod audit_writer;
 pub(crate) mod connection;
@@ -138,17 +138,13 @@ impl Session {
     /// replaced could get a token of the new one.
     pub(crate) fn token(&self, keys: &SealingKeys) -> Result<SessionToken, Denial> {
         let mut token = Vec::with_capacity(SIGNED_LEN + MAC_LEN);
-        // Use version 1 if possible, because older replicas understand it.
-        let was_used_later = self.used_at != self.issued_at;
-        token.push(if was_used_later { VERSION } else { VERSION_1 });
+        token.push(VERSION);
         token.extend_from_slice(&self.id);
         token.extend_from_slice(&self.user.0);
         token.extend_from_slice(&self.credential.to_be_bytes());
         token.extend_from_slice(&self.issued_at.0.to_be_bytes());
         token.extend_from_slice(&self.token_expires_at.0.to_be_bytes());
-        if was_used_later {
-            token.extend_from_slice(&self.used_at.0.to_be_bytes());
-        }
+        token.extend_from_slice(&self.used_at.0.to_be_bytes());
         let mac = match self.generation {
             None => keys.sign_token(&token),
             Some(generation) => keys
@@ -284,5 +280,40 @@ impl Session {
     /// Returns the remaining lifetime in whole seconds.
     pub(crate) fn seconds_left(&self, now: Now) -> u32 {
         u32::try_from(self.expires_at.0.saturating_sub(now.wall.0) / 1000).unwrap_or(u32::MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use keycore_wire::ClusterId;
+
+    use super::*;
+    use crate::store::keyring::Keyring;
+
+    #[test]
+    fn a_token_of_version_1_resumes_and_counts_as_used_when_it_was_issued() {
+        let keys = SealingKeys::new(Keyring::new(ClusterId([1; 16]), &[7; 32]).unwrap());
+        let limits = SessionLimits {
+            lifetime: Duration::from_secs(100),
+            idle: Duration::from_secs(10),
+            extension: Duration::ZERO,
+        };
+        let mut bytes = [&[VERSION_1][..], &[2; 16], &[3; 16]].concat();
+        for number in [4_u64, 1_000, 101_000] {
+            bytes.extend_from_slice(&number.to_be_bytes());
+        }
+        let mac = keys.sign_token(&bytes);
+        bytes.extend_from_slice(mac.as_ref());
+        let token = SessionToken(Secret::new(bytes));
+
+        for (millis, is_expired) in [(10_999, false), (11_000, true)] {
+            let now = Now { wall: UnixMillis(millis), mono: Duration::ZERO };
+            let Ok(session) = Session::resume(&token, &keys, now, limits) else { panic!() };
+            assert_eq!(
+                (session.id, session.user, session.credential),
+                ([2; 16], UserId([3; 16]), 4)
+            );
+            assert_eq!(session.idle_expired, is_expired);
+        }
     }
 }

@@ -518,22 +518,19 @@ fn a_revocation_lasts_as_long_as_the_token_on_every_replica() {
 }
 
 #[test]
-fn tokens_have_format_version_1_until_renewed_under_an_idle_timeout() {
+fn a_token_changes_only_when_it_is_renewed_under_an_idle_timeout() {
     let (world, without_timeout) = World::active();
     let second = with_idle_timeout(&world, 1);
     let version_and_length = |token: &SessionToken| (token.0.expose()[0], token.0.expose().len());
     for replica in [&without_timeout, &second] {
         let token = replica.client().login("web", PASSWORD).unwrap().token;
-        assert_eq!(
-            version_and_length(&token),
-            (1, 89),
-            "the format that replicas without session-idle know"
-        );
+        assert_eq!(version_and_length(&token), (2, 97));
         let same = without_timeout.client().call(&resume(&token)).unwrap().token;
         assert_eq!(same.0.expose(), token.0.expose());
         world.advance(IDLE / 2);
         let renewed = second.client().call(&resume(&token)).unwrap().token;
         assert_eq!(version_and_length(&renewed), (2, 97));
+        assert_ne!(renewed.0.expose(), token.0.expose());
         world.advance(IDLE / 2);
         // The token counts as last used when it was issued.
         assert_eq!(second.client().refused(&resume(&token)), RefusalCode::SessionEnded);
