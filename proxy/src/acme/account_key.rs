@@ -131,8 +131,8 @@ impl AccountKey {
     pub(super) fn old_type_note(&self) -> Option<String> {
         self.is_old().then(|| {
             format!(
-                "keys that are no longer recommended: the ACME account key {} (p256). Once all \
-                 engines and proxies are upgraded, run `hsm-proxy acme restrict`",
+                "keys that are no longer recommended: the ACME account key {} (p256). Run \
+                 `hsm-proxy acme restrict`",
                 self.label
             )
         })
@@ -152,8 +152,7 @@ impl AccountKey {
         (!self.is_restricted()).then(|| {
             format!(
                 "acme: the account key {} is not restricted, so an intruder in the proxy could get \
-                 certificates for any key. Once all engines and proxies are upgraded, run \
-                 hsm-proxy acme restrict",
+                 certificates for any key. Run hsm-proxy acme restrict",
                 self.label
             )
         })
@@ -210,12 +209,8 @@ enum Generated {
     Unavailable(String),
 }
 
-/// Returns the restricted key with this label, which is generated unless it exists. Such a key
-/// can't be deleted, so this first makes sure that the engines can use it. Blocks.
+/// Returns the restricted key with this label, which is generated unless it exists. Blocks.
 fn generate_p384(keys: &dyn CertificateKeys, label: &KeyLabel) -> Result<Generated, Error> {
-    if !keys.supports_p384_accounts()? {
-        return Ok(Generated::Unavailable("not all engines are upgraded".to_owned()));
-    }
     match keys.make_account_key(label, KeyAlgorithm::P384) {
         Ok(key) => Ok(Generated::Key(Box::new(key))),
         Err(error) if hsm_certs::is_key_type_refused(&error) => {

@@ -51,9 +51,6 @@ pub trait CertificateKeys: Send + Sync {
         algorithm: KeyAlgorithm,
     ) -> Result<PublicKeyReply, Error>;
 
-    /// Whether all engines that answer can use a restricted P-384 account key.
-    fn supports_p384_accounts(&self) -> Result<bool, Error>;
-
     /// Signs an ACME request with a restricted account key. Returns the signature in DER.
     fn sign_acme(&self, request: &SignAcme) -> Result<Vec<u8>, Error>;
 

@@ -174,10 +174,6 @@ impl CertificateKeys for MemoryKeys {
         self.make(algorithm, KeyTemplate::new(label.clone(), Attributes::SIGN))
     }
 
-    fn supports_p384_accounts(&self) -> Result<bool, Error> {
-        Ok(true)
-    }
-
     fn sign_acme(&self, request: &SignAcme) -> Result<Vec<u8>, Error> {
         let key = self.keys().iter().find(|(_, it)| it.info.id == request.key).unwrap().1.clone();
         let message = request.signing_input(&AcmeJwk::from_spki(&key.spki).unwrap()).unwrap();

@@ -8,9 +8,9 @@ use keycore_client::Error;
 use keycore_client::blocking::Client;
 use keycore_sync::lock;
 use keycore_wire::{
-    AcmePayload, CreateKey, DeleteKey, EcPoint, FindKey, GenerateKey, Hash, IdempotencyKey,
-    KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeySelector, KeyTemplate, Operation, PublicKey,
-    PublicKeyReply, RefusalCode, RotateKey, Sign, SignAcme, SignData, SignMechanism, SpkiSha256,
+    CreateKey, DeleteKey, FindKey, GenerateKey, Hash, IdempotencyKey, KeyAlgorithm, KeyId, KeyInfo,
+    KeyLabel, KeySelector, KeyTemplate, Operation, PublicKey, PublicKeyReply, RefusalCode,
+    RotateKey, Sign, SignAcme, SignData, SignMechanism, SpkiSha256,
 };
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::{Signer, SigningKey};
@@ -131,35 +131,8 @@ impl CertificateKeys for EngineCertificateKeys {
         self.public_key(KeySelector::Label(label.clone()))
     }
 
-    fn supports_p384_accounts(&self) -> Result<bool, Error> {
-        // Engines of 0.7.0 can't decode this payload. Later ones refuse it for lack of a login.
-        let payload = AcmePayload::TakeP384Account { old_key: EcPoint::ZERO };
-        let url = "probe".parse().expect("a valid text");
-        let probe = SignAcme::new(KeyId([0; 16]), url, None, None, payload);
-        let mut outcome = Err(Error::NoEngine { engines: Vec::new() });
-        for (_, reply) in self.engines.call_each(&probe, false) {
-            match reply {
-                Err(Error::Refused(refusal)) if refusal.code == RefusalCode::Malformed => {
-                    return Ok(false);
-                }
-                Ok(_) | Err(Error::Refused(_)) => outcome = Ok(true),
-                Err(error) => outcome = outcome.or(Err(error)),
-            }
-        }
-        outcome
-    }
-
     fn sign_acme(&self, request: &SignAcme) -> Result<Vec<u8>, Error> {
-        let signature = match self.call(request) {
-            // An engine of 0.7.0 refuses a P-384 key, and may have been off when that was created.
-            Err(Error::Refused(refusal)) if refusal.code == RefusalCode::KeyNotSuitable => self
-                .engines
-                .call_each(request, true)
-                .find_map(|(_, reply)| reply.ok())
-                .ok_or(Error::Refused(refusal)),
-            outcome => outcome,
-        };
-        Ok(signature?.bytes)
+        Ok(self.call(request)?.bytes)
     }
 
     fn authenticate(

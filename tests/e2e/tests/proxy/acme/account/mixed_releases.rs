@@ -1,4 +1,4 @@
-//! Renews with the state and the account that an earlier release has left. Build its `hsm`,
+//! Renews at each stage of an upgrade from the previous release, with its account. Build its `hsm`,
 //! `hsm-engine` and `hsm-proxy` as `tests/engines/earlier_release.rs` describes.
 
 use std::fs;
@@ -37,7 +37,7 @@ impl Fixture {
 }
 
 #[test]
-#[ignore = "manual: set HSM_OLD_BIN_DIR to 0.3.0 or later; needs pebble"]
+#[ignore = "manual: set HSM_OLD_BIN_DIR to the programs of 0.8.0; needs pebble"]
 fn the_state_and_restricted_account_of_an_earlier_release_keep_renewing() {
     let old = &PathBuf::from(std::env::var_os("HSM_OLD_BIN_DIR").expect("HSM_OLD_BIN_DIR"));
     let mut fixture = Fixture::new();
@@ -47,12 +47,14 @@ fn the_state_and_restricted_account_of_an_earlier_release_keep_renewing() {
     let mut show = Command::new(old.join("hsm-proxy"));
     let shown =
         run(show.args(["acme", "account", "--config"]).arg(fixture.path("proxy.toml"))).success();
-    let first = fixture.proxy.certificate();
+    fixture.order_with(&binaries(), 1, "new proxy, old engines");
     for mut engine in engines {
         engine.terminate(TIMEOUT).unwrap();
     }
 
     let _engines = [0, 1].map(|index| fixture.start_engine(&binaries(), index));
+    fixture.order_with(old, 1, "old proxy, new engines");
+    let first = fixture.proxy.certificate();
     fixture.start_proxy();
     assert_eq!(fixture.proxy.certificate(), first);
     fixture.renew();
@@ -61,32 +63,4 @@ fn the_state_and_restricted_account_of_an_earlier_release_keep_renewing() {
     assert!(shown.contains(&format!("{account}\nkey: account-restricted")), "{shown}");
     assert_eq!(fixture.accounts(), 1);
     println!("renewed with the same account, {account}");
-}
-
-#[test]
-#[ignore = "manual: set HSM_OLD_BIN_DIR to 0.7.0; needs pebble"]
-fn an_account_gets_p384_only_once_all_engines_are_upgraded() {
-    let old = &PathBuf::from(std::env::var_os("HSM_OLD_BIN_DIR").expect("HSM_OLD_BIN_DIR"));
-    let mut fixture = Fixture::new();
-    fixture.stack.proxy().terminate(TIMEOUT).unwrap();
-    let mut engines = [0, 1].map(|index| fixture.start_engine(old, index));
-    fixture.start_proxy();
-    let account = fixture.acme("account", "key: account-restricted (restricted)");
-    let mut replace = |index: u16, programs: &Path| {
-        engines[usize::from(index)].terminate(TIMEOUT).unwrap();
-        engines[usize::from(index)] = fixture.start_engine(programs, index);
-    };
-    for index in [0, 1] {
-        fixture.acme("restrict", "the key stays P-256: not all engines are upgraded");
-        fixture.renew();
-        replace(index, &binaries());
-    }
-    assert_eq!(fixture.acme("restrict", "key: account-restricted-p384"), account);
-    assert!(!fixture.reports_old_account_key());
-    for index in [0, 1] {
-        replace(index, old);
-        fixture.renew();
-        replace(index, &binaries());
-    }
-    assert_eq!(fixture.accounts(), 1);
 }

@@ -14,7 +14,7 @@ impl Fixture {
         log_in(&self.stack, "web").call(&create).unwrap();
     }
 
-    pub(super) fn reports_old_account_key(&self) -> bool {
+    fn reports_old_account_key(&self) -> bool {
         self.proxy.command(&["check"]).success().contains("recommended: the ACME account key")
     }
 }
