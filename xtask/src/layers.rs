@@ -25,7 +25,7 @@ const NESTED: [(&str, &str); 1] = [("cli", "setup")];
 #[derive(Args)]
 pub(crate) struct Layers {
     /// Also print each module's layer and imports.
-    #[arg(long, alias = "floors")]
+    #[arg(long)]
     show: bool,
 }
 

@@ -60,7 +60,6 @@ enum Command {
     #[command(disable_help_flag = true)]
     Bench(bench::Bench),
     /// Checks that the top-level modules of each crate have no import cycle.
-    #[command(alias = "rooms")]
     Layers(layers::Layers),
     /// Scans the proxy's TLS with testssl.sh and sslyze, and fails on unexpected findings.
     Scan(scan::Scan),

@@ -11,7 +11,7 @@ use keycore_audit::{AuditKey, MlDsaAuditKey};
 use keycore_client::Endpoint;
 use keycore_wire::{
     AuditAnchor, AuditAnchorList, ClusterId, GetMlDsaAuditKey, ListAnchors, ListMachines,
-    MAX_ANCHOR_PAGE, MAX_ENGINES_PER_MACHINE, MAX_MACHINES, RefusalCode,
+    MAX_ANCHOR_PAGE, MAX_ENGINES_PER_MACHINE, MAX_MACHINES,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -67,7 +67,7 @@ pub(super) struct TrustedAnchors {
 #[derive(Debug)]
 struct Keys {
     ed25519: AuditKey,
-    /// Engines of 0.7.0, and the files from them, have none.
+    /// Files that were saved before 0.8.0 have none.
     ml_dsa: Option<MlDsaAuditKey>,
 }
 
@@ -193,21 +193,17 @@ fn fetch_anchors(user: &UserClient) -> Result<Anchors, CliError> {
         after = page_anchors.last().map(|last| last.replica);
         anchors.extend(page_anchors);
         if !page.more {
-            let keys = Keys { ed25519: AuditKey(public_key), ml_dsa: fetch_ml_dsa_key(user)? };
+            let keys =
+                Keys { ed25519: AuditKey(public_key), ml_dsa: Some(fetch_ml_dsa_key(user)?) };
             return Ok((cluster, keys, anchors));
         }
     }
 }
 
-fn fetch_ml_dsa_key(user: &UserClient) -> Result<Option<MlDsaAuditKey>, CliError> {
-    match user.call(&GetMlDsaAuditKey) {
-        Ok(key) => match MlDsaAuditKey::from_spki(&key.spki) {
-            Some(key) => Ok(Some(key)),
-            None => Err(invalid_content(Path::new("the engine's audit key"), "not ML-DSA-65")),
-        },
-        Err(error) if error.is_refusal(RefusalCode::UnknownOperation) => Ok(None),
-        Err(error) => Err(error),
-    }
+fn fetch_ml_dsa_key(user: &UserClient) -> Result<MlDsaAuditKey, CliError> {
+    let key = user.call(&GetMlDsaAuditKey)?;
+    MlDsaAuditKey::from_spki(&key.spki)
+        .ok_or_else(|| invalid_content(Path::new("the engine's audit key"), "not ML-DSA-65"))
 }
 
 /// Asks the engine which machine it runs on, and so whose logs are stored locally.
@@ -234,12 +230,9 @@ pub(super) fn public_key(connection: &Connection, out: &OutputFile) -> Result<Ou
         "public_key": keys.ed25519_pem(),
         "ml_dsa_public_key": keys.ml_dsa_pem(),
     });
-    // Ed25519 is first, because openssl and 0.7.0 read only the first key.
+    // Ed25519 is first, because openssl reads only the first key.
     let pem = keys.ed25519_pem() + &keys.ml_dsa_pem().unwrap_or_default();
-    let warning = keys.ml_dsa.is_none().then(|| {
-        "this engine has no ML-DSA audit key: save the key again after its upgrade".to_owned()
-    });
-    Ok(out.write("the audit key", &pem, data)?.warnings(warning))
+    out.write("the audit key", &pem, data)
 }
 
 /// `hsm audit anchors`

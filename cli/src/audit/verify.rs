@@ -250,7 +250,7 @@ fn describe_other_logs(others: &[u16]) -> String {
 }
 
 /// States how far ML-DSA protects each log. A log without such signatures is valid, because 0.7.0
-/// writes none, so only this text reveals that they were removed.
+/// wrote none, so only this text reveals that they were removed.
 fn describe_ml_dsa(replicas: &[ReplicaReport], trusted: &TrustedAnchors) -> String {
     if trusted.key.is_none() {
         return String::new();

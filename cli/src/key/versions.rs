@@ -258,20 +258,7 @@ fn cancel_deletion(engine: &UserClient, key: &KeyArgument) -> Result<Output, Cli
         });
     }
     let request = SetKeyState { key: version.id, change, seen: history.revision };
-    let kept = engine.call(&request).map_err(|failure| match failure {
-        // Engines of release 0.7.0 refuse every change to the state of an older version.
-        CliError::Engine(Error::Refused(refusal))
-            if refusal.code == RefusalCode::AttributeFixed =>
-        {
-            CliError::Advised {
-                error: Error::Refused(refusal),
-                advice: "engines of release 0.7.0 or earlier can't cancel a grace period: upgrade \
-                         them, or run hsm key rotate --keep"
-                    .into(),
-            }
-        }
-        failure => failure,
-    })?;
+    let kept = engine.call(&request)?;
     Ok(Output::new(summary(&kept), view(&kept)).note(
         "All its versions are kept until the whole key is deleted (hsm key schedule-deletion).",
     ))

@@ -62,8 +62,8 @@ impl OperationInfo {
     }
 }
 
-/// Returns whether a retryable refusal guarantees that the request had no effect. Engines before
-/// 0.7.0 also answer `AuditUnavailable` for a change that they have made.
+/// Returns whether a retryable refusal guarantees that the request had no effect. An engine that
+/// can't audit a change answers `ReadOnly` if another machine may make it.
 pub(crate) fn was_not_executed(code: RefusalCode) -> bool {
     matches!(
         code,

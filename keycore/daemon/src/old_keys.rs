@@ -34,7 +34,6 @@ pub(crate) fn notes(config: &Config, path: &Path) -> Vec<String> {
             Ok(list) => return describe(&list, path),
             Err(Ok(ReplyError::Refused(refusal))) => match refusal.code {
                 RefusalCode::WrongClusterState => return Vec::new(),
-                RefusalCode::UnknownOperation => "the running engines are not upgraded".to_owned(),
                 _ => refusal.to_string(),
             },
             Err(_) => "no engine answers".to_owned(),

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use keycore_link::MAX_REPLICAS_PER_MACHINE;
 use keycore_link::device::{
-    Answer, EXTENSIONS_ID, FromEngine, FromLink, Request, STATUS_INTERVAL, VERSION, socket_path,
+    Answer, FromEngine, FromLink, Request, STATUS_INTERVAL, VERSION, socket_path,
 };
 use keycore_service::Throttle;
 use nix::sys::socket::getsockopt;
@@ -120,8 +120,6 @@ impl Link {
                 None => {}
             }
         };
-        // The engines of 0.7.0 send some requests only after this. Newer ones ignore it.
-        sender.send(&FromLink::Answer { id: EXTENSIONS_ID, result: Ok(Answer::Done) })?;
         let mut status = self.device.status();
         sender.send(&FromLink::Status(status.clone()))?;
         tracing::info!(replica, "connected to an engine");

@@ -148,7 +148,7 @@ fn serve_untimed(
 }
 
 /// Lets another machine make a user's change that can't be audited here. Clients repeat such a
-/// request only after `ReadOnly`, because older engines also say `AuditUnavailable` once it is made.
+/// request only after `ReadOnly`.
 fn for_failover(
     engine: &Engine,
     request: &Request<'_>,

@@ -15,9 +15,8 @@ use serde::{Deserialize, Serialize};
 /// The protocol version, which must be the same on both sides.
 pub const VERSION: u16 = 1;
 
-/// The id of an [`Answer::Done`] that a link sends before its first status. Engines ignore it, but
-/// those of 0.7.0 wait for it before they send [`Request::Identify`],
-/// [`Request::ListTemporaryKeys`] or [`KeyReference::with_public_key`].
+/// The id of an [`Answer::Done`] that a link of 0.8.0 sends before its first status. Engines ignore
+/// it.
 pub const EXTENSIONS_ID: u64 = u64::MAX;
 
 /// The start of an id that holds a public key.

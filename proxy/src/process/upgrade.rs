@@ -36,9 +36,6 @@ const VERSION: &str = "2";
 /// Holds the previous process's PID, unless that is too old to send everything below.
 const UPGRADE_FILES_VAR: &str = "HSM_PROXY_UPGRADE_FILES";
 
-/// In a rollback, 0.7.0 receives the HTTP/3 sockets and the servers only if these hold the PID too.
-const ROLLBACK_VARS: [&str; 2] = ["HSM_PROXY_UPGRADE_UDP", "HSM_PROXY_UPGRADE_SERVERS"];
-
 /// Sent by the old process with each listening socket. [`END`] terminates the list.
 const LISTENER: u8 = b'L';
 const END: u8 = b'E';

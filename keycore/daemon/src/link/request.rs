@@ -98,8 +98,7 @@ impl RequestFiles {
         if let Progress::Done(message) = &outcome.progress
             && outcome.is_unconfirmed
         {
-            // The engines of 0.7.0 append a newline.
-            outcome.progress = Progress::Unconfirmed(message.trim_end().to_owned());
+            outcome.progress = Progress::Unconfirmed(message.clone());
         }
         Some(outcome)
     }

@@ -52,7 +52,7 @@ impl Link {
         let (reader, answer) = Self::greet(daemon, replica, "main", VERSION);
         assert_eq!(answer, FromEngine::Hello { version: VERSION, replica });
         let writer = Arc::new(Mutex::new(reader.try_clone().unwrap()));
-        // The engines of 0.7.0 need this announcement, so every link sends it.
+        // A link of 0.8.0 sends this answer, for which there is no request.
         send_answer(&writer, device::EXTENSIONS_ID, Answer::Done);
         let requests = read_requests(reader, Arc::clone(&writer));
         let status = Status {

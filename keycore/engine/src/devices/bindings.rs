@@ -63,7 +63,7 @@ pub(crate) fn list(
         let next = last.map(|last| UserId(last.id.0));
         let mut bindings = Vec::new();
         for binding in found {
-            // An older engine leaves the binding behind when it deletes a user.
+            // Earlier releases left the binding behind when they deleted a user.
             let Some(user) = txn.load::<User>(binding.id)? else { continue };
             let DeviceBinding { device, usages } = binding.content;
             bindings.push(DeviceBindingInfo { user: user.content.name, device, usages });

@@ -1,7 +1,7 @@
 //! The request types, reply types and limits of all operations, grouped by topic.
 //!
-//! A released request or reply keeps its fields, because older programs can't decode additional
-//! ones. New fields need a new operation, such as `TlsSignTimed` beside `TlsSign`.
+//! Change an operation instead of adding a similar one, and refuse its old form. Only what a live
+//! upgrade needs for handshakes and renewals must also work with the previous release.
 
 pub(crate) mod acme;
 pub(crate) mod audit;

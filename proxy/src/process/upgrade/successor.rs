@@ -19,8 +19,8 @@ use crate::quic::Port;
 use crate::upstream::SavedServers;
 
 use super::{
-    Attempt, CERTIFICATES, END, FILES, LISTENER, READY, ROLLBACK_VARS, SERVERS, UPGRADE_FILES_VAR,
-    UPGRADE_VAR, VERSION, memfd,
+    Attempt, CERTIFICATES, END, FILES, LISTENER, READY, SERVERS, UPGRADE_FILES_VAR, UPGRADE_VAR,
+    VERSION, memfd,
 };
 
 /// Timeout for the new process to become ready. It is longer than that process's own timeout for
@@ -74,12 +74,10 @@ impl Program {
     ) -> Result<u32, UpgradeError> {
         let failed = |source| UpgradeError::Start { path: self.path.clone(), source };
         let (mut ours, theirs) = UnixStream::pair().map_err(failed)?;
-        let pid = std::process::id().to_string();
         let mut child = Command::new(&self.path)
             .args(&self.arguments)
             .env(UPGRADE_VAR, VERSION)
-            .env(UPGRADE_FILES_VAR, &pid)
-            .envs(ROLLBACK_VARS.map(|name| (name, &pid)))
+            .env(UPGRADE_FILES_VAR, std::process::id().to_string())
             // Let the new process ping the watchdog.
             .env_remove(WATCHDOG_PID)
             .stdin(OwnedFd::from(theirs))

@@ -35,7 +35,7 @@ impl Remote {
         output.stdout + &output.stderr
     }
 
-    /// Connects without a certificate, and with rustls's default groups like a client of 0.7.0.
+    /// Connects without a certificate, and with rustls's default groups.
     /// Returns the negotiated group, and the error that closes the connection.
     fn connect_anonymously(&self) -> (Option<NamedGroup>, io::Error) {
         let [address, _] = self.addresses();

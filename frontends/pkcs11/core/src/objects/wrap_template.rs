@@ -64,7 +64,7 @@ impl WrapTemplate {
         for candidate in KeyAlgorithm::all().filter(has_class).map(KeyType::from) {
             let is_match = match key_type {
                 Some(key_type) => key_type == candidate,
-                // Engines of 0.7.0 can't read a list with this type, so a template must name it.
+                // docs/pkcs11-attributes.md promises that a template must name this type.
                 None => candidate != KeyType::MlKem,
             };
             if is_match && !types.contains(&candidate) {

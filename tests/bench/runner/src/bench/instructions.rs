@@ -151,11 +151,9 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     let browser = [Operation::browser(visit, [50, 250]), Operation::browser(events, [100, 2100])];
     let browser = browser.map(|operation| (operation.name, operation));
     let operations = OPERATIONS.into_iter().chain(traffic).chain(browser);
-    let mut operations = select(operations.collect(), &bench.scenario)?;
+    let operations = select(operations.collect(), &bench.scenario)?;
     let instruction_counts = count_all(&operations, programs, cores)?;
     if let Some(baseline) = &bench.baseline {
-        // Earlier releases have no `deny-file`.
-        operations.retain(|operation| operation.name != NETWORKS);
         let before = count_all(&operations, baseline, cores)?;
         print!("\n{}", table(&before, &instruction_counts));
         return Ok(());
