@@ -48,7 +48,7 @@ pub(super) fn all(workspace: &Workspace, images: &Path, packages: &Path) -> Resu
     tests.args(["--", "--include-ignored", "--test-threads=1", "--nocapture"]);
     tests.args(["aws::", "chart::", "compose::", "gateway::", "rendering::"]);
     // They need the programs of an earlier release.
-    tests.args(["--skip", "_of_the_previous_release", "--skip", "the_former_project_upgrades"]);
+    tests.args(["--skip", "_of_the_previous_release"]);
     tests.env("HSM_E2E_IMAGES", images).env("HSM_E2E_PACKAGES", packages);
     // Not passed as PATH, because changing that may make cargo rebuild dependencies.
     tests.env("HSM_E2E_PATH", path);

@@ -124,17 +124,20 @@ fn three_machines_serve_the_site_and_the_first_can_be_replaced() {
 /// `tests/engines/earlier_release.rs` says how to build the old programs. They must still be in
 /// their checkout. `docs/internals/testing.md` has the command.
 #[test]
-#[ignore = "manual: set HSM_OLD_BIN_DIR to the programs of 0.7.0"]
+#[ignore = "manual: set HSM_OLD_BIN_DIR to the programs of 0.8.0"]
 fn a_stack_of_the_previous_release_is_updated_and_its_machines_replaced() {
     let old = std::env::var("HSM_OLD_BIN_DIR").expect("$HSM_OLD_BIN_DIR");
     let (stack, mut machines) = Stack::create(&format!("use_old_release '{old}'"));
     let operator = &stack.operator;
-    let is_new = |machine: &Instance| machine.run("hsm setup --help").success().contains("--list");
+    // `use_old_release` gives its packages the version 0.
+    let is_new = |machine: &Instance| {
+        machine.run("dpkg-query --show --showformat='${Version}' hsm-tools").success() != "0"
+    };
     assert!(!machines.iter().any(is_new));
 
     operator.sh("use_current_release");
     deploy(operator, "");
-    operator.assert_no_downtime("an update from 0.7.0", || {
+    operator.assert_no_downtime("an update from 0.8.0", || {
         for machine in &machines {
             machine.run("hsm-update").success();
         }
@@ -163,10 +166,9 @@ fn a_stack_of_the_previous_release_is_updated_and_its_machines_replaced() {
     let [first, _, third] = &mut machines;
     stack.assert_votes(first, third);
 
-    // Machine 1 now has setup's etcd member, and the others have that of 0.7.0.
-    replace_old_keys(&stack, &machines);
+    replace_keys(&stack, &machines);
 
-    // This one joins a new member and an old one, with the new certificates.
+    // This one joins with the new certificates.
     machines[2].power_off();
     machines[2] = stack.launch(3);
     machines[2].await_signal();
@@ -182,13 +184,10 @@ fn report(machine: &Instance) -> String {
     old_keys(&machine.run(checks).success())
 }
 
-/// Follows docs/aws.md and docs/post-quantum.md under load.
-fn replace_old_keys(stack: &Stack, machines: &[Instance; 3]) {
-    let before = report(&machines[1]);
-    println!("{before}");
-    for name in ["the trust anchor", "`tls-certificate`", "link.crt (p256)", "example.org (p256)"] {
-        assert!(before.contains(name), "{name}");
-    }
+/// Follows docs/aws.md under load.
+fn replace_keys(stack: &Stack, machines: &[Instance; 3]) {
+    let anchor = || machines[1].run("cat /etc/hsm-proxy/ca.crt").success();
+    let old_anchor = anchor();
     let preparation = page_commands("aws.md", PREPARATION);
     let preparation = preparation.replace("CERTIFICATES_ARN", "Certificates");
     let variables = preparation.lines().next().unwrap().replace("mkdir both", "");
@@ -196,7 +195,7 @@ fn replace_old_keys(stack: &Stack, machines: &[Instance; 3]) {
     let steps = Steps::read("/root");
     let on_first = |lines: &str| machines[0].run(&format!("cd\n{lines}")).success();
 
-    stack.operator.assert_no_downtime("all P-256 keys replaced", || {
+    stack.operator.assert_no_downtime("all keys replaced", || {
         on_first(&format!(
             "{preparation}
              get='aws secretsmanager get-secret-value --query SecretString --output text'
@@ -220,6 +219,7 @@ fn replace_old_keys(stack: &Stack, machines: &[Instance; 3]) {
         // The visitors' proxy must now use the new certificates to reach other engines.
         machines[1].run("systemctl stop hsm-engine; sleep 3; systemctl start hsm-engine").success();
     });
+    assert!(!anchor().contains(old_anchor.trim()), "the old anchor is still trusted");
     for machine in machines {
         wait::eventually("the engines run", || machine.run("hsm cluster info").code == Some(0));
         assert_eq!(report(machine), "");

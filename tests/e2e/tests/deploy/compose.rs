@@ -366,9 +366,9 @@ fn volumes_of_the_released_file_keep_working() {
 }
 
 #[test]
-#[ignore = "manual: set HSM_OLD_BIN_DIR to the programs of 0.7.0, in their checkout; \
+#[ignore = "manual: set HSM_OLD_BIN_DIR to the programs of 0.8.0, in their checkout; \
             needs privileged, iproute2, containerd, dockerd, docker-compose"]
-fn a_project_of_the_previous_release_replaces_its_only_old_key() {
+fn a_project_of_the_previous_release_is_upgraded_and_its_key_replaced() {
     let old = PathBuf::from(std::env::var_os("HSM_OLD_BIN_DIR").expect("HSM_OLD_BIN_DIR"));
     let docker = Docker::with_images();
     let programs = ["hsm", "hsm-engine", "hsm-proxy"].map(|name| old.join(name));
@@ -379,7 +379,7 @@ fn a_project_of_the_previous_release_replaces_its_only_old_key() {
     docker.run("cp -r .. ~/current");
     check_out(&docker, &old.join("../.."));
     docker.append("docker/.env", NAMED);
-    docker.run("sed -i s/:0.7.0/:old/ compose.yaml");
+    docker.run("sed -i s/:0.8.0/:old/ compose.yaml");
     docker.run(&format!("{UP}; docker compose cp proxy:/etc/hsm/site/ca.pem ."));
     let certificate = docker.await_page("localhost");
     check_out(&docker, &docker.sandbox.directory().join("current"));
@@ -391,8 +391,7 @@ fn a_project_of_the_previous_release_replaces_its_only_old_key() {
              docker compose exec proxy hsm-proxy check --config /etc/hsm/site/proxy.toml",
         ))
     };
-    let before = report();
-    assert!(before.lines().count() == 1 && before.contains(": localhost (p256)."), "{before}");
+    assert_eq!(report(), "");
 
     let request = get("localhost");
     let load = format!("cd clone/docker; until [ -e stop ]; do {request} || :; sleep 0.05; done");
@@ -416,35 +415,6 @@ fn a_project_of_the_previous_release_replaces_its_only_old_key() {
 fn check_out(docker: &Docker, root: &Path) {
     let copy = "cp -r --remove-destination --parents docker deploy/chart/scripts ~/clone";
     docker.run(&format!("cd '{}'; umask 022; {copy}", root.display()));
-}
-
-#[test]
-#[ignore = "manual: set HSM_OLD_BIN_DIR to target/release in a checkout of 0.3.0; \
-            needs privileged, iproute2, containerd, dockerd, docker-compose"]
-fn an_installation_of_the_former_project_upgrades_with_its_keys() {
-    let old = PathBuf::from(std::env::var_os("HSM_OLD_BIN_DIR").expect("HSM_OLD_BIN_DIR"));
-    let docker = Docker::with_images();
-    let programs = ["hsm", "hsm-engine", "hsm-proxy"].map(|name| old.join(name));
-    for (name, user) in [("hsm-engine", "991:991"), ("hsm-proxy", "990:990")] {
-        let reference = format!("localhost/{name}:0.3.0");
-        docker.load(&docker.sandbox.stand_in(&reference, user, name, &programs));
-    }
-    docker.run("cp -r .. ~/current");
-    check_out(&docker, &old.join("../.."));
-    docker.run(&format!("{UP}; docker compose cp proxy:/etc/hsm/site/ca.pem ."));
-    let certificate = docker.await_page("localhost");
-    let version = || docker.run("docker compose exec engine hsm-engine --version");
-    assert!(version().contains(" 0.3.0"));
-
-    check_out(&docker, &docker.sandbox.directory().join("current"));
-    assert_ne!(docker.try_run(UP).code, Some(0));
-    assert_eq!(docker.await_page("localhost"), certificate);
-    follow_section(&docker, "## The former Compose project name");
-    assert!(version().contains(env!("CARGO_PKG_VERSION")));
-    assert_eq!(docker.await_page("localhost"), certificate);
-    // A renewal needs the passwords and the CA's key.
-    docker.run("HSM_SERIAL=2 docker compose run --rm --no-deps setup");
-    wait::eventually("the proxy reloads", || docker.await_page("localhost") != certificate);
 }
 
 #[test]

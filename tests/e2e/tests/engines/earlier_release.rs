@@ -1,8 +1,8 @@
-//! Upgrades from the previous release, 0.7.0, to the current one and back, under load, following
+//! Upgrades from the previous release, 0.8.0, to the current one and back, under load, following
 //! docs/upgrade.md. To build the old binaries and run the test, as root:
 //!
 //! ```text
-//! git worktree add ../old 314e79c0
+//! git worktree add ../old 338e2765
 //! cargo build --manifest-path ../old/Cargo.toml
 //! HSM_OLD_BIN_DIR=$PWD/../old/target/debug cargo xtask test --manual earlier_release
 //! ```
@@ -155,7 +155,7 @@ fn is_stopped(process: &Orphan) -> bool {
 }
 
 #[test]
-#[ignore = "manual: set HSM_OLD_BIN_DIR to the programs of 0.7.0; needs root, opensc"]
+#[ignore = "manual: set HSM_OLD_BIN_DIR to the programs of 0.8.0; needs root, opensc"]
 fn upgrade_and_downgrade_lose_no_handshake() {
     let old = PathBuf::from(std::env::var_os("HSM_OLD_BIN_DIR").expect("$HSM_OLD_BIN_DIR"));
     assert!(rustix::process::geteuid().is_root(), "only root sees which program an engine runs");

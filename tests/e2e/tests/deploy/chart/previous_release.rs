@@ -1,5 +1,5 @@
-//! Upgrades a release of 0.7.0, and replaces its P-256 keys under load. The old programs must still
-//! be in their checkout; `tests/engines/earlier_release.rs` says how to build them.
+//! Upgrades a release of 0.8.0, and replaces its keys under load. The old programs must still be
+//! in their checkout; `tests/engines/earlier_release.rs` says how to build them.
 
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ use crate::kubernetes::with_node;
 use crate::workstation::{Workstation, page_commands};
 
 #[test]
-#[ignore = "manual: set HSM_OLD_BIN_DIR to the programs of 0.7.0; \
+#[ignore = "manual: set HSM_OLD_BIN_DIR to the programs of 0.8.0; \
             needs privileged, containerd, kubernetes, etcd, iproute2, nftables, python3"]
 fn a_chart_of_the_previous_release_is_upgraded_and_its_keys_replaced() {
     let images = ["hsm-engine", "hsm-tools", "hsm-proxy", "hsm-gateway", "etcd"];
@@ -33,14 +33,11 @@ fn a_chart_of_the_previous_release_is_upgraded_and_its_keys_replaced() {
                  metadata: {name: edge}, spec: {gatewayClassName: hsm,
                  listeners: [{name: http, protocol: HTTP, port: 80}]}}' | kubectl create -f -
              . \"$TESTS/gateway/steps.sh\"; await_gateway default edge");
-        let before = report(operator);
-        println!("{before}");
-        for name in ["the trust anchor", "`tls-ca`", "link.crt (p256)", "example.org (p256)"] {
-            assert!(before.contains(name), "{name}");
-        }
+        assert_eq!(report(operator), "");
 
         operator.assert_no_downtime("certificates replaced", || replace(operator, node));
         let new_secrets = secrets();
+        assert!(new_secrets != old_secrets, "no certificate was replaced");
         operator.assert_no_downtime("the site's key replaced", || {
             operator.sh(&format!(
                 "{FIRST} {WEB} key set-attribute www --label www-old
