@@ -2,8 +2,7 @@
 
 mod anchor;
 mod network;
-mod post_quantum;
-mod upgrade;
+mod released;
 
 use hsm_e2e::{CommandOutput, KeyInventory, Machine, tool, wait};
 use serde_json::json;

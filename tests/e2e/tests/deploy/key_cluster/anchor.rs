@@ -3,7 +3,7 @@
 use hsm_e2e::{CommandOutput, Machine, wait};
 
 use super::network::{
-    AS_ADMIN, Network, add_machine, assert_no_loss, await_discovery, join_command,
+    AS_ADMIN, Network, add_machine, assert_no_loss, await_discovery, hand_over, join_command,
     join_web_machine, serves,
 };
 use super::repeat_with_kills;
@@ -12,10 +12,10 @@ use crate::key_machine::{add_proxy, copy};
 use crate::setup::{ANSWERS, ENGINE, PROXY, SETUP, assert_fails, read, write};
 
 const ANCHOR: &str = "/etc/hsm-engine/trust-anchor.pem";
-const REMOTE: &str = "/etc/hsm-proxy/remote";
+pub(super) const REMOTE: &str = "/etc/hsm-proxy/remote";
 
 /// Makes a new connection to keysN with the files in `directory`.
-fn connect(web: &Machine, directory: &str, number: u8) -> CommandOutput {
+pub(super) fn connect(web: &Machine, directory: &str, number: u8) -> CommandOutput {
     web.run(&format!(
         "cd {directory}; hsm --engine tcp://keys{number}.example.org:2223 --tls-name hsm.internal \
          --tls-ca trust-anchor.pem --tls-certificate client.pem --tls-key client.key --timeout 5 \
@@ -70,7 +70,7 @@ fn the_anchor_is_replaced_under_load_with_interruptions_and_a_restore() {
         keys2.run("systemctl restart hsm-engine").success();
         keys2.await_engines();
         // systemd has not started the process that this restart stops.
-        super::upgrade::hand_over(web2);
+        hand_over(web2);
         web2.run("systemctl restart hsm-proxy").success();
     });
 
@@ -83,7 +83,7 @@ fn the_anchor_is_replaced_under_load_with_interruptions_and_a_restore() {
 
 /// Replaces the anchor of keys1, keys2 and so on, and kills setup after each step. Leaves
 /// `backup.age` on keys1, from when web1 had its new certificate and web2 did not.
-pub(super) fn replace_with_interruptions(keys: &[&Machine], web1: &Machine, web2: &Machine) {
+fn replace_with_interruptions(keys: &[&Machine], web1: &Machine, web2: &Machine) {
     let first = keys[0];
     let last = keys[keys.len() - 1];
     let numbers = || (1..).take(keys.len());
@@ -128,12 +128,7 @@ pub(super) fn replace_with_interruptions(keys: &[&Machine], web1: &Machine, web2
 
 /// Restores the backup of [`replace_with_interruptions`] on keys4, moves the web machines there,
 /// and completes the replacement again.
-pub(super) fn restore_from_the_middle(
-    keys1: &Machine,
-    keys4: &Machine,
-    web1: &Machine,
-    web2: &Machine,
-) {
+fn restore_from_the_middle(keys1: &Machine, keys4: &Machine, web1: &Machine, web2: &Machine) {
     copy(keys1, "backup.age identity.txt", keys4);
     let recipient = keys1.run(&format!("grep -o 'age1[a-z0-9]*' {ENGINE}")).success();
     let answers = format!(

@@ -148,6 +148,14 @@ pub(super) fn await_discovery(web: &Machine, number: u8) {
     wait::eventually(&saved, || web.run(&saved).code == Some(0));
 }
 
+/// Replaces the running proxy as docs/upgrade.md says.
+pub(super) fn hand_over(web: &Machine) {
+    let main_pid = || web.run("systemctl show --value -p MainPID hsm-proxy").success();
+    let before = main_pid();
+    web.run("systemctl kill -s USR2 --kill-who=main hsm-proxy").success();
+    wait::eventually("the new proxy serves", || main_pid() != before);
+}
+
 pub(super) fn serves(web: &Machine) -> bool {
     web.run(VISIT).code == Some(0)
 }
