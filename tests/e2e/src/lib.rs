@@ -29,6 +29,7 @@ mod key_inventory;
 mod kms_device;
 mod kms_mock;
 mod load;
+mod logins;
 mod machine;
 pub mod needle;
 mod nginx;

@@ -14,6 +14,7 @@ use keycore_wire::{Attributes, GenerateKey, IdempotencyKey, KeyAlgorithm, KeyTem
 use rustix::process::Signal;
 use serde_json::Value;
 
+use crate::logins::Logins;
 use crate::{
     Arguments, CommandOutput, OpensslAuthority, Program, address, binaries, binary, run, wait,
     write_private,
@@ -21,6 +22,9 @@ use crate::{
 
 /// A generous timeout for operations that take milliseconds on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The exit code of `hsm` if the user is not logged in, or lacks a permission.
+const NOT_PERMITTED: i32 = 77;
 
 /// Settings of the engines.
 #[derive(Debug, Clone, Copy)]
@@ -51,6 +55,7 @@ pub struct Installation {
     engines: Program,
     directory: tempfile::TempDir,
     ports: Option<[SocketAddr; 2]>,
+    logins: Logins,
 }
 
 impl Installation {
@@ -81,7 +86,7 @@ impl Installation {
             None => engines.configure(Unseal::Custodians, &settings),
         };
         written.expect("the engines' files are written");
-        Self { engines: run_engines(root), directory, ports }
+        Self { engines: run_engines(root), directory, ports, logins: Logins::new() }
     }
 
     /// Restarts the engines and waits until they listen.
@@ -91,6 +96,8 @@ impl Installation {
     /// On timeout.
     pub fn start_engines(&mut self) {
         self.engines = run_engines(self.directory.path());
+        // The store may have been replaced, so the next commands must prove the passwords.
+        self.logins = Logins::new();
     }
 
     /// Sends a signal to the supervisor, and waits until it has exited.
@@ -163,8 +170,26 @@ impl Installation {
         run(shell.env("PROGRAMS", binaries()).env("HSM_ENGINES", self.path("run")))
     }
 
-    /// Like [`Self::hsm`], logged in as a user.
+    /// Like [`Self::hsm`], as a user who logs in only once. If the session has ended or does not
+    /// suffice, the command is repeated [with the password](Self::with_password).
     pub fn as_user(&self, user: &str, arguments: &(impl Arguments + ?Sized)) -> CommandOutput {
+        let login = self.hsm_at(&[0, 1], &User::new(user, user).run(&[]));
+        let hsm = self.hsm_at(&[0, 1], &[&["--user", user], &*arguments.list()].concat());
+        if let Some(mut hsm) = self.logins.resume(user, hsm, login) {
+            let output = run(&mut hsm);
+            if output.code != Some(NOT_PERMITTED) {
+                return output;
+            }
+        }
+        self.with_password(user, arguments)
+    }
+
+    /// Like [`Self::as_user`], with a login for this command alone.
+    pub fn with_password(
+        &self,
+        user: &str,
+        arguments: &(impl Arguments + ?Sized),
+    ) -> CommandOutput {
         self.hsm(&User::new(user, user).run(&arguments.list()))
     }
 
@@ -189,9 +214,11 @@ impl Installation {
     /// If that fails.
     #[track_caller]
     pub fn activate(&self) {
-        let [alice, web, ca] = ["alice", "web", "ca"].map(|name| User::new(name, name));
-        for arguments in alice.activate(&[web, ca]) {
-            self.hsm(&arguments).success();
+        self.hsm("cluster activate --admin alice --new-password-file alice").success();
+        for user in ["web", "ca"] {
+            let create =
+                format!("user create {user} --role crypto-user --new-password-file {user}");
+            self.as_user("alice", &create).success();
         }
     }
 

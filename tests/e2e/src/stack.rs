@@ -10,6 +10,7 @@ use std::time::Duration;
 use hsm_hosts::engines::{EngineDirectory, Replica};
 use rustix::process::Signal;
 
+use crate::logins::Logins;
 use crate::{Program, binary};
 
 /// How to start the stack.
@@ -30,6 +31,7 @@ pub struct Stack {
     address: SocketAddr,
     /// The proxy's output up to the line `ready`.
     pub banner: String,
+    logins: Logins,
     _temporary: Option<tempfile::TempDir>,
 }
 
@@ -79,7 +81,7 @@ impl Stack {
             })
             .map(|port| SocketAddr::from(([127, 0, 0, 1], port)))
             .unwrap_or_else(|| panic!("no URL in the greeting:\n{banner}"));
-        Self { proxy, state_dir, address, banner, _temporary: temporary }
+        Self { proxy, state_dir, address, banner, logins: Logins::new(), _temporary: temporary }
     }
 
     /// The process `hsm-proxy dev`.
@@ -146,8 +148,17 @@ impl Stack {
         command
     }
 
-    /// Like [`Self::hsm`], logged in as a user with the password from the state directory.
+    /// Like [`Self::hsm`], as a user who logs in only once. A test that ends the user's sessions
+    /// needs [`Self::hsm_with_password`].
     pub fn hsm_as(&self, user: &str) -> Command {
+        let mut hsm = self.hsm();
+        hsm.args(["--user", user]);
+        let resumed = self.logins.resume(user, hsm, self.hsm_with_password(user));
+        resumed.unwrap_or_else(|| self.hsm_with_password(user))
+    }
+
+    /// Like [`Self::hsm`], with a login by the user's password from the state directory.
+    pub fn hsm_with_password(&self, user: &str) -> Command {
         let mut command = self.hsm();
         command.args(["--user", user, "--password-file"]).arg(self.password_file(user));
         command

@@ -111,9 +111,14 @@ impl Token {
     }
 
     fn generate_keys(&self) {
-        self.generate_key("ec", KeyAlgorithm::P256, Attributes::SIGN);
-        self.generate_key("rsa", KeyAlgorithm::Rsa2048, Attributes::SIGN);
-        self.generate_key("aes", KeyAlgorithm::Aes256, Attributes::ENCRYPT);
+        let mut client = self.installation.client(&self.installation.endpoints());
+        for (label, algorithm, usage) in [
+            ("ec", KeyAlgorithm::P256, Attributes::SIGN),
+            ("rsa", KeyAlgorithm::Rsa2048, Attributes::SIGN),
+            ("aes", KeyAlgorithm::Aes256, Attributes::ENCRYPT),
+        ] {
+            client.call(&key_request(label, algorithm, usage)).expect("a key");
+        }
     }
 
     /// Generates a key for the user.
@@ -123,12 +128,7 @@ impl Token {
     /// If that fails.
     #[track_caller]
     pub fn generate_key(&self, label: &str, algorithm: KeyAlgorithm, usage: Attributes) -> KeyInfo {
-        let mut key = [0; 16];
-        for (byte, letter) in key.iter_mut().zip(label.bytes()) {
-            *byte = letter;
-        }
-        let template = KeyTemplate::new(label.parse().expect("a label"), usage);
-        let generate = GenerateKey { idempotency_key: IdempotencyKey(key), algorithm, template };
+        let generate = key_request(label, algorithm, usage);
         self.installation.client(&self.installation.endpoints()).call(&generate).expect("a key")
     }
 
@@ -283,4 +283,13 @@ impl Drop for Frozen {
             let _ = rustix::process::kill_process(pid, Signal::CONT);
         }
     }
+}
+
+fn key_request(label: &str, algorithm: KeyAlgorithm, usage: Attributes) -> GenerateKey {
+    let mut key = [0; 16];
+    for (byte, letter) in key.iter_mut().zip(label.bytes()) {
+        *byte = letter;
+    }
+    let template = KeyTemplate::new(label.parse().expect("a label"), usage);
+    GenerateKey { idempotency_key: IdempotencyKey(key), algorithm, template }
 }

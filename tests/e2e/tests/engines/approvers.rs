@@ -10,5 +10,5 @@ pub(crate) fn create(cluster: &Installation, name: &str, role: &str) {
     let generate = ["genpkey", "-algorithm", "ed25519", "-out", &key];
     run(&mut cluster.command(&tool::require("openssl"), &generate)).success();
     cluster.json(name, &format!("user change-quorum token-sign register --key {key}"));
-    cluster.json(name, "login");
+    cluster.with_password(name, "login").success();
 }

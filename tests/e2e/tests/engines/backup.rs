@@ -75,7 +75,7 @@ fn the_documented_recovery_lists_the_intruders_changes() {
     let restore =
         format!("backup restore {} --share {} --share {}", file.display(), shares[0], shares[1]);
     new.hsm(&restore).success();
-    new.json("alice", "login");
+    new.with_password("alice", "login").success();
     new.shell(password).success();
     let report = new.shell(recover).success();
     let export = report.lines().find(|line| line.contains(" audit export ")).unwrap();

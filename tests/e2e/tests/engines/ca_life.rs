@@ -32,7 +32,7 @@ impl Deployment {
         let cluster =
             Installation::start(InstallationOptions { configuration, ..Default::default() });
         cluster.initialize();
-        cluster.json("ca", "login");
+        cluster.with_password("ca", "login").success();
         let script = "set -e
             hsm key generate-asymmetric-pair ec --curve p384 --label root
             hsm cert ca-init --key root --cn Root --out root.pem

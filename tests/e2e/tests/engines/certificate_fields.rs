@@ -24,7 +24,7 @@ fn cluster() -> Installation {
     tool::require("openssl");
     let cluster = Installation::start(InstallationOptions::default());
     cluster.initialize();
-    cluster.json("ca", "login");
+    cluster.with_password("ca", "login").success();
     run(&cluster, &format!("{NEW_KEY} issuing"));
     cluster
 }
@@ -211,7 +211,7 @@ fn approvers_see_and_bind_every_field_of_a_certificate() {
     for name in names {
         approvers::create(cluster, name, "crypto-user");
     }
-    cluster.json("ca", "login");
+    cluster.with_password("ca", "login").success();
     run(cluster, &format!("{NEW_KEY} root --share-with qa,security --quorum-usage 2"));
     let approve = |command: &str| {
         let token = run(cluster, &format!("hsm --user ca quorum token-sign generate -- {command}"));

@@ -9,7 +9,7 @@ use hsm_e2e::{Arguments, Installation, InstallationOptions, run, tool};
 fn openssl_agrees_on_secrets_and_key_files() {
     let cluster = Installation::start(InstallationOptions::default());
     cluster.initialize();
-    cluster.json("web", "login");
+    cluster.with_password("web", "login").success();
     let program = tool::from_environment("openssl-4", "openssl");
     let openssl = |line: &str| run(&mut cluster.command(&program, &line.list())).success();
     let hsm = |line: &str| cluster.hsm(&format!("--user web {line}")).success();
@@ -68,7 +68,7 @@ fn openssl_agrees_on_secrets_and_key_files() {
 fn a_shared_secret_can_stay_in_the_engine() {
     let cluster = Installation::start(InstallationOptions::default());
     cluster.initialize();
-    cluster.json("web", "login");
+    cluster.with_password("web", "login").success();
     let hsm = |line: &str| cluster.hsm(&format!("--user web --output json {line}"));
     hsm("key generate-asymmetric-pair ml-kem --label kem").success();
     let derive = |label: &str, rest: &str| {

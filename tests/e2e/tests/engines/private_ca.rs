@@ -62,7 +62,7 @@ fn a_root_under_a_quorum_signs_a_ca_whose_revoked_client_is_refused() {
     for name in ["qa", "security", "legal"] {
         approvers::create(&cluster, name, "crypto-user");
     }
-    cluster.json("ca", "login");
+    cluster.with_password("ca", "login").success();
     let mut steps = commands("## A root under a quorum");
     let intermediate = steps.pop().unwrap();
     let mut id = String::new();
@@ -158,7 +158,7 @@ const VERIFY: &str = "-crl_check -CRLfile ca.crl -untrusted ca.pem";
 /// `3.pem`. The CA's name repeats an attribute.
 fn under_an_offline_root() -> Installation {
     let cluster = cluster();
-    cluster.json("web", "login");
+    cluster.with_password("web", "login").success();
     let extensions = "basicConstraints=critical,CA:TRUE\nkeyUsage=keyCertSign,cRLSign\n";
     fs::write(cluster.path("ca.ext"), extensions).unwrap();
     let script = format!(

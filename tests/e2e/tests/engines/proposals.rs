@@ -213,8 +213,8 @@ fn no_proposal_takes_effect() {
         let set = format!("quorum token-sign set-quorum-value --service {service} --value 2");
         cluster.json("alice", &set);
     }
-    cluster.json("alice", "login");
-    cluster.json("web", "login");
+    cluster.with_password("alice", "login").success();
+    cluster.with_password("web", "login").success();
     let id = cluster.client(&cluster.endpoints()).hello().cluster.unwrap().to_string();
     let access_key = cluster.json("web", "kms access-key create --name other --actions * --keys *");
     let expand = |line: &str| {

@@ -25,7 +25,7 @@ impl Cluster {
         installation.hsm("cluster activate --admin alice --new-password-file alice").success();
         installation
             .json("alice", "user create kmsuser --role crypto-user --new-password-file kmsuser");
-        installation.json("kmsuser", "login");
+        installation.with_password("kmsuser", "login").success();
         Self { installation }
     }
 

@@ -137,7 +137,7 @@ fn logins_leave_no_memory_in_an_engine() {
     let stack = machine.stack();
     let resident = || resident_kib(stack.engine_pid(0)) + resident_kib(stack.engine_pid(1));
     for _ in 0..20 {
-        run(stack.hsm_as("web").args(["key", "list"])).success();
+        run(stack.hsm_with_password("web").args(["key", "list"])).success();
     }
     assert!(resident() < 100 << 10, "both engines have {} KiB", resident());
 }

@@ -26,15 +26,11 @@ impl Fixture {
     fn start() -> Self {
         let engines = Installation::start(InstallationOptions::default());
         engines.initialize();
-        // Sessions save a password hash for each command.
-        for user in ["web", "ca"] {
-            engines.as_user(user, "login").success();
-        }
         Self { proxy: StandaloneProxy::new(&engines.path("")), engines }
     }
 
     fn hsm(&self, user: &str, arguments: &str) -> CommandOutput {
-        self.engines.hsm(&format!("--user {user} {arguments}"))
+        self.engines.as_user(user, arguments)
     }
 
     fn generate(&self, user: &str, name: &str, kind: &str, usage: &str) {

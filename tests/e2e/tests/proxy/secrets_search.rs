@@ -39,10 +39,10 @@ fn keys_are_only_in_engines_passwords_in_none_and_neither_on_disk() {
     let stack = Stack::start();
     let secrets = stack.state_dir().join("secrets");
     let import = ["key", "import", "--label", "self-made", "--file"];
-    run(stack.hsm_as("web").args(import).arg(&key.pem)).success();
+    run(stack.hsm_with_password("web").args(import).arg(&key.pem)).success();
     for _ in 0..4 {
         let sign = ["crypto", "sign", "--key", "self-made", "--data-file", "/dev/null"];
-        run(stack.hsm_as("web").args(sign)).success();
+        run(stack.hsm_with_password("web").args(sign)).success();
     }
     // Handshakes continue until the end, so that the proxy and the load generator are searched
     // while they work.

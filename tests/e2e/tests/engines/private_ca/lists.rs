@@ -62,7 +62,7 @@ fn outside_ca(cluster: &Installation, revocations: usize) {
 #[ignore = "needs easy-rsa"]
 fn an_easy_rsa_ca_moves_in_with_its_revocations() {
     let cluster = &cluster();
-    cluster.json("ca", "login");
+    cluster.with_password("ca", "login").success();
     let program = tool::require("/usr/share/easy-rsa/easyrsa");
     std::os::unix::fs::symlink(program, cluster.path("easyrsa")).unwrap();
     shell(
@@ -91,7 +91,7 @@ fn an_easy_rsa_ca_moves_in_with_its_revocations() {
 #[test]
 fn an_ed25519_ca_lists_ten_thousand_revocations() {
     let cluster = &cluster();
-    cluster.json("ca", "login");
+    cluster.with_password("ca", "login").success();
     outside_ca(cluster, 10_000);
     shell(cluster, "openssl crl -in old.crl -outform DER -out old.der");
     hsm(cluster, "key import --label ca --file ca.key");
@@ -111,7 +111,7 @@ fn approvers_see_a_long_list_with_the_entries_of_the_replaced_file() {
     for name in ["qa", "security"] {
         approvers::create(cluster, name, "crypto-user");
     }
-    cluster.json("ca", "login");
+    cluster.with_password("ca", "login").success();
     outside_ca(cluster, 1500);
     hsm(
         cluster,
@@ -143,7 +143,7 @@ fn no_approved_list_removes_an_entry_unseen() {
     for name in ["qa", "security"] {
         approvers::create(cluster, name, "crypto-user");
     }
-    cluster.json("ca", "login");
+    cluster.with_password("ca", "login").success();
     outside_ca(cluster, 0);
     hsm(
         cluster,
@@ -195,7 +195,7 @@ fn a_renewed_ca_keeps_what_another_program_gave_it() {
 #[test]
 fn importing_an_empty_list_protects_the_key() {
     let cluster = &cluster();
-    cluster.json("ca", "login");
+    cluster.with_password("ca", "login").success();
     outside_ca(cluster, 0);
     hsm(cluster, "key import --label ca --file ca.key");
     hsm(cluster, "cert import-crl $CA --file old.crl");
@@ -274,7 +274,7 @@ fn a_revocation_is_undone_only_on_purpose() {
 #[test]
 fn a_later_compromise_replaces_a_hold() {
     let cluster = &cluster();
-    cluster.json("ca", "login");
+    cluster.with_password("ca", "login").success();
     outside_ca(cluster, 0);
     hsm(cluster, "key import --label ca --file ca.key");
     let import = |reason: &str| {
@@ -373,7 +373,7 @@ fn concurrent_revocations_and_lists_all_succeed() {
 pub(super) fn with_root(configuration: &str) -> Installation {
     let cluster = Installation::start(InstallationOptions { configuration, ..Default::default() });
     cluster.initialize();
-    cluster.json("ca", "login");
+    cluster.with_password("ca", "login").success();
     shell(
         &cluster,
         "hsm key generate-asymmetric-pair ec --curve p256 --label ca

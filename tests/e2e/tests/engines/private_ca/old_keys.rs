@@ -41,7 +41,7 @@ fn the_engines_report_ends_empty_after_its_remedies() {
          hsm --user ca key delete ca --abandon-certificates --yes
          openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-384 -out strong.pem",
     );
-    cluster.json("ann", "login --mfa-key ann.pem");
+    cluster.with_password("ann", "login --mfa-key ann.pem").success();
     cluster.json("ann", "user change-quorum token-sign register --key strong.pem");
     cluster.json("ann", "user change-mfa register --key strong.pem");
     let report = check(&cluster);

@@ -149,7 +149,7 @@ fn a_hash_without_memory_is_refused_and_does_not_count() {
         prlimit(Pid::from_raw(pid), Resource::Data, Rlimit { current, ..original }).unwrap();
     }
     stack.await_failing_renewal("the engine can't allocate 19 MiB");
-    let refused = stack.engines.as_user("web", "key list");
+    let refused = stack.engines.with_password("web", "key list");
     assert!(refused.stderr.contains("can't allocate 19 MiB"), "{refused:?}");
 
     for pid in pids {

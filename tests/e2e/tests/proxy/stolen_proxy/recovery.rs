@@ -61,7 +61,7 @@ impl Fixture {
     /// Runs `hsm` as the proxy's user in the test's directory, and returns the result's data.
     #[track_caller]
     fn web(&self, arguments: &str) -> Value {
-        let mut hsm = self.stack.hsm_as("web");
+        let mut hsm = self.stack.hsm_with_password("web");
         hsm.current_dir(self.directory.path()).args(["--output", "json"]);
         run(hsm.args(arguments.split_whitespace())).json()["data"].take()
     }
@@ -114,7 +114,7 @@ impl Fixture {
         if !self.file("new-password").exists() {
             write_private(&self.file("new-password"), "the operator's new password");
         }
-        let mut hsm = self.stack.hsm_as("admin");
+        let mut hsm = self.stack.hsm_with_password("admin");
         hsm.args(["--output", output, "user", "recover", "web", "--since", since]);
         run(hsm.arg("--new-password-file").arg(self.file("new-password")))
     }
