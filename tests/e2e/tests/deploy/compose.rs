@@ -105,8 +105,10 @@ fn up_serves_a_site_that_survives_restarts() {
         printed("Admin's password:")
     ));
 
-    let request = get("localhost");
-    let load = format!("cd clone/docker; until [ -e stop ]; do {request} || :; sleep 0.05; done");
+    // One curl makes ten full handshakes, because its start costs more than a handshake.
+    let options = "--rate 15/s --http1.1 --no-sessionid -H Connection:close";
+    let requests = format!("{}#[1-10] {options}", get("localhost"));
+    let load = format!("cd clone/docker; until [ -e stop ]; do {requests} || :; done");
     docker.sandbox.spawn("load", &format!("{load}; touch stopped"));
     let responses = || fs::read_to_string(docker.sandbox.directory().join("load.log"));
     let served = || responses().unwrap_or_default().matches(PAGE).count();

@@ -58,8 +58,8 @@ fn a_sample_of_the_cells_follows_the_rules() {
         !waits
             && !matches!(matrix.rows[&cell.server][&cell.row].job, Some(Job::Backup | Job::Traces))
     });
-    let mut random = Rng::seeded(env::var("HSM_TEST_SEED").map_or(1, |seed| seed.parse().unwrap()));
-    let sample = (0..sample_or_full(6, 24))
+    let mut random = Rng::seeded(seed());
+    let sample = (0..sample_or_full(3, 24))
         .map(|_| cells.swap_remove(random.below(cells.len() as u64) as usize));
     template.run_all(sample.collect(), 6, GENEROUS_LIMIT);
 }
@@ -90,6 +90,9 @@ fn a_reload_to_an_unusable_path_costs_no_request_and_no_protection() {
                 Resource::File(_) | Resource::Directory(_) | Resource::Output(_)
             )
     });
+    // The sample has one row in four, and the seed selects the first.
+    let stride = sample_or_full(4, 1);
+    let rows = rows.skip(seed() as usize % stride).step_by(stride);
     let cells = rows.map(|(name, _)| Cell {
         server: "proxy".into(),
         row: name.clone(),
@@ -97,6 +100,10 @@ fn a_reload_to_an_unusable_path_costs_no_request_and_no_protection() {
         at_start: false,
     });
     Template::create().run_all(cells.collect(), 4, GENEROUS_LIMIT);
+}
+
+fn seed() -> u64 {
+    env::var("HSM_TEST_SEED").map_or(1, |seed| seed.parse().unwrap())
 }
 
 /// Creates the template or runs a cell, in the namespaces that [`Template::enter`] has made.

@@ -13,7 +13,7 @@ pub(super) const AS_ADMIN: &str = "--password-file /root/admin.password";
 const UNITS: &str = "'hsm-*.service'";
 
 const VISIT: &str = "curl -fsS --max-time 60 --cacert /etc/site.pem --connect-to ::127.0.0.1 \
-                     https://www.example.org/ -o /dev/null";
+                     -o /dev/null https://www.example.org/";
 
 pub(super) struct Network {
     pub(super) web1: Machine,
@@ -163,8 +163,11 @@ pub(super) fn serves(web: &Machine) -> bool {
 /// Makes full handshakes on each web machine during `disturbance`, and fails if one is lost. They
 /// are paced, so that etcd's members keep their share of a small machine.
 pub(super) fn assert_no_loss(webs: &[&Machine], disturbance: impl FnOnce()) {
+    // One curl makes ten of them, because its start costs more than a handshake.
+    let options = "--rate 10/s --http1.1 --no-sessionid -H Connection:close";
+    let report = r#"--write-out "exit %{exitcode}, connections %{num_connects}\n""#;
     let visits = format!(
-        "while test ! -e stop; do {VISIT} && echo ok || date; sleep 0.1; done; touch stopped"
+        "while test ! -e stop; do {VISIT}#[1-10] {options} {report} || date; done; touch stopped"
     );
     for web in webs {
         web.run(&format!("rm -f stop stopped; setsid sh -c '{visits}' >visits 2>&1 &")).success();
@@ -173,7 +176,8 @@ pub(super) fn assert_no_loss(webs: &[&Machine], disturbance: impl FnOnce()) {
     for web in webs {
         wait::eventually("the load ends", || web.run("touch stop; ls stopped").code == Some(0));
         let visits = web.run("cat visits").success();
-        let (served, lost): (Vec<_>, Vec<_>) = visits.lines().partition(|line| *line == "ok");
+        let (served, lost): (Vec<_>, Vec<_>) =
+            visits.lines().partition(|line| *line == "exit 0, connections 1");
         println!("{} handshakes", served.len());
         assert!(!served.is_empty() && lost.is_empty(), "{lost:?}\n{}", web.log());
     }

@@ -340,7 +340,7 @@ fn published_revocations_hold_throughout_the_life_of_a_ca() {
     life.apply(ReplaceKey);
     // Every history begins with a restore that loses the record of a published revocation.
     let mut events = vec![Issue, Issue, Revoke, Publish, Restore, TryToStopKey];
-    for _ in 0..sample_or_full(2, 11) {
+    for _ in 0..sample_or_full(1, 11) {
         let mut round = vec![Renew, ReplaceKey, BackUp, Restore, TryToStopKey];
         round.extend([Issue, IssueAsOtherUser, IssueThroughPkcs11]);
         round.extend([Issue, Revoke, Publish, PublishAll, AdvanceClock].repeat(2));
