@@ -37,7 +37,7 @@ fn softhsm_signs_with_every_scheme_and_keeps_no_temporary_key() {
 }
 
 #[test]
-#[ignore = "needs softhsm, p11-kit"]
+#[ignore = "variant of softhsm_signs_with_every_scheme; needs softhsm, p11-kit"]
 fn a_network_hsm_signs_with_every_scheme() {
     let device = TestDevice::p11_kit();
     let config = configure(&device, "");

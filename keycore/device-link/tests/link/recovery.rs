@@ -115,13 +115,13 @@ fn requests_survive_a_restart_of_a_token() {
 }
 
 #[test]
-#[ignore = "needs softhsm, p11-kit"]
+#[ignore = "variant of requests_survive_a_restart_of_a_token; needs softhsm, p11-kit"]
 fn requests_survive_a_restart_of_a_network_hsm() {
     requests_survive_a_restart(TestDevice::p11_kit());
 }
 
 #[test]
-#[ignore = "needs swtpm, opensc"]
+#[ignore = "variant of requests_survive_a_restart_of_a_token; needs swtpm, opensc"]
 fn requests_survive_a_restart_of_a_tpm() {
     requests_survive_a_restart(TestDevice::tpm());
 }

@@ -208,7 +208,8 @@ fn a_failing_renewal_does_not_hide_a_wrong_user(docker: &Docker) {
 }
 
 #[test]
-#[ignore = "needs privileged, iproute2, containerd, dockerd, docker-compose"]
+#[ignore = "variant of recovery::a_blank_machine_serves; \
+            needs privileged, iproute2, containerd, dockerd, docker-compose"]
 fn a_backup_moves_the_former_project_to_new_volumes() {
     let docker = Docker::with_images();
     // Nothing listens on this port of the containers.

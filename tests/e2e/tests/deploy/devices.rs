@@ -230,7 +230,8 @@ fn softhsm_serves_and_unseals_and_custodians_replace_it() {
 }
 
 #[test]
-#[ignore = "needs privileged, systemd, iproute2, python3, softhsm"]
+#[ignore = "variant of recovery::a_blank_machine_serves; \
+            needs privileged, systemd, iproute2, python3, softhsm"]
 fn a_restore_with_device_unsealing_resumes_after_a_password_reset() {
     let old = prepare(machine());
     create_token(&old);
@@ -258,7 +259,8 @@ fn a_restore_with_device_unsealing_resumes_after_a_password_reset() {
 }
 
 #[test]
-#[ignore = "needs privileged, systemd, iproute2, python3, swtpm"]
+#[ignore = "variant of devices::softhsm_serves_and_unseals; \
+            needs privileged, systemd, iproute2, python3, swtpm"]
 fn a_tpm_serves_and_unseals() {
     let machine = prepare(machine());
     start_tpm(&machine);
@@ -353,7 +355,8 @@ fn systemd_unseals_with_the_same_tpm_whatever_the_boot_state() {
 }
 
 #[test]
-#[ignore = "slow; needs privileged, systemd, iproute2, python3, softhsm, swtpm"]
+#[ignore = "variant of devices::softhsm_serves_and_unseals; \
+            slow; needs privileged, systemd, iproute2, python3, softhsm, swtpm"]
 fn a_key_machine_uses_a_device_and_offers_the_tpm() {
     let web = machine();
     let keys = prepare(boot_key_machine(&web));
@@ -434,7 +437,8 @@ fn setup_falls_back_to_p256_only_if_the_device_refuses_p384() {
 }
 
 #[test]
-#[ignore = "needs privileged, systemd, iproute2, python3, softhsm, p11-kit"]
+#[ignore = "variant of devices::softhsm_serves_and_unseals; \
+            needs privileged, systemd, iproute2, python3, softhsm, p11-kit"]
 fn without_systemd_a_network_token_serves_and_setup_restarts_its_link() {
     tool::require_all(["p11-kit", "pkcs11/p11-kit-client.so"]);
     let machine = prepare(machine_without_systemd());
@@ -473,7 +477,8 @@ fn without_systemd_a_network_token_serves_and_setup_restarts_its_link() {
 }
 
 #[test]
-#[ignore = "needs privileged, systemd, iproute2, python3"]
+#[ignore = "variant of devices::softhsm_serves_and_unseals; \
+            needs privileged, systemd, iproute2, python3"]
 fn a_kms_serves_and_unseals() {
     let machine = prepare(machine());
     let engine = "state-dir = '/media/kms/state'\nsocket-dir = '/media/kms/run'\nreplicas = 1\n\

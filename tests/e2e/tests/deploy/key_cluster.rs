@@ -198,7 +198,8 @@ fn either_of_two_may_be_off_and_a_forced_removal_holds() {
 }
 
 #[test]
-#[ignore = "slow; needs privileged, systemd, iproute2, etcd"]
+#[ignore = "variant of outages::any_one_host_may_fail; \
+            slow; needs privileged, systemd, iproute2, etcd"]
 fn three_survive_a_partition_and_a_power_cut_and_all_refuse_a_removed_web_machine() {
     let network = &Network::new();
     let web1 = &network.web1;
@@ -267,7 +268,8 @@ fn three_survive_a_partition_and_a_power_cut_and_all_refuse_a_removed_web_machin
 }
 
 #[test]
-#[ignore = "slow; needs privileged, systemd, iproute2, etcd, python3, faketime, nftables"]
+#[ignore = "variant of key_machine::each_mistake_is_explained; \
+            slow; needs privileged, systemd, iproute2, etcd, python3, faketime, nftables"]
 fn each_mistake_is_explained_and_each_step_can_be_interrupted() {
     tool::require_all(["python3", "faketime", "nft"]);
     let network = &Network::new();

@@ -263,7 +263,8 @@ fn acme_issues_and_renews_certificates_with_keys_in_the_device() {
 }
 
 #[test]
-#[ignore = "needs softhsm, opensc, pebble"]
+#[ignore = "variant of acme_issues_and_renews_certificates_with_keys; \
+            needs softhsm, opensc, pebble"]
 fn acme_moves_an_adopted_key_to_p384_only_within_the_device() {
     let device = TestDevice::softhsm();
     device.tool(&["--keypairgen", "--key-type", "EC:prime256v1", "--id", "01"]).success();

@@ -46,7 +46,7 @@ fn a_token_keeps_the_invariants() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "variant of a_token_keeps_the_invariants; slow"]
 fn kms_keeps_the_invariants() {
     let mut random = seeded();
     let kms = Kms::new(&mut random);

@@ -1,6 +1,6 @@
 //! Handshakes while the link's child dies, the device restarts, or its signatures are wrong.
 
-use hsm_e2e::Load;
+use hsm_e2e::{Load, sample_or_full};
 use hsm_hosts::device::TestDevice;
 
 use crate::cluster::{DEVICE_SITE, DeviceCluster};
@@ -32,24 +32,25 @@ fn no_handshake_is_lost_with_a_token() {
 }
 
 #[test]
-#[ignore = "needs softhsm, p11-kit"]
+#[ignore = "variant of no_handshake_is_lost_with_a_token; needs softhsm, p11-kit"]
 fn no_handshake_is_lost_with_a_network_hsm() {
     no_handshake_is_lost(&TestDevice::p11_kit());
 }
 
 #[test]
-#[ignore = "needs swtpm, opensc"]
+#[ignore = "variant of no_handshake_is_lost_with_a_token; needs swtpm, opensc"]
 fn no_handshake_is_lost_with_a_tpm() {
     no_handshake_is_lost(&TestDevice::tpm());
 }
 
 #[test]
 #[ignore = "slow; needs swtpm, opensc"]
-fn a_tpm_that_loads_three_keys_serves_twenty_sites() {
+fn a_tpm_that_loads_three_keys_serves_more_sites() {
     let device = TestDevice::small_tpm();
     let mut cluster = DeviceCluster::start(&device.settings(), "");
     cluster.bind();
-    let hosts: Vec<_> = (0..20).map(|number| format!("site-{number}.example")).collect();
+    let hosts: Vec<_> =
+        (0..sample_or_full(6, 20)).map(|number| format!("site-{number}.example")).collect();
     hosts.iter().for_each(|host| cluster.add_site(host));
     cluster.start_proxy(&hosts.iter().map(|host| cluster.proxy.site(host)).collect::<String>());
     for host in hosts.iter().chain(hosts.iter().rev()) {

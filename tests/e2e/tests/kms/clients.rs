@@ -11,7 +11,7 @@ use hsm_e2e::tool;
 use terminal::{SECRET, Terminal};
 
 #[test]
-#[ignore = "needs kms-clients, aws-cli"]
+#[ignore = "variant of clients::boto3_hvac; needs kms-clients, aws-cli"]
 fn the_aws_cli_encrypts_and_reports_errors() {
     tool::require("/usr/bin/aws");
     let terminal = Terminal::open();
@@ -53,7 +53,7 @@ fn sops_edits_files_via_both_apis_until_the_key_is_disabled() {
 }
 
 #[test]
-#[ignore = "needs kms-clients"]
+#[ignore = "variant of sops_edits_files; needs kms-clients"]
 fn sops_works_with_its_own_mount_and_the_key_types_of_its_guide() {
     let terminal = Terminal::open();
     let plaintext = format!("password: {SECRET}\n");

@@ -96,7 +96,8 @@ fn a_cluster_migrates_to_another_machine_and_back_to_a_local_store() {
 }
 
 #[test]
-#[ignore = "needs privileged, etcd, nftables, iproute2"]
+#[ignore = "variant of recovery::republishing_a_lost_store; \
+            needs privileged, etcd, nftables, iproute2"]
 fn a_lost_shared_store_is_republished_from_any_machine() {
     let cluster = fixture::start(with_one_etcd(2));
     let [first, second] = [1, 2].map(|host| cluster.machine(host));
@@ -144,7 +145,8 @@ fn a_lost_shared_store_is_republished_from_any_machine() {
 }
 
 #[test]
-#[ignore = "needs privileged, etcd, nftables, iproute2"]
+#[ignore = "variant of operators::restores_neither_lose_keys; \
+            needs privileged, etcd, nftables, iproute2"]
 fn a_rolled_back_shared_store_is_repaired_or_the_operator_chooses() {
     let cluster = fixture::start(with_one_etcd(2));
     let [first, second] = [1, 2].map(|host| cluster.machine(host));
@@ -226,7 +228,7 @@ fn a_partitioned_machine_signs_across_restarts_until_stale_for_expires() {
 }
 
 #[test]
-#[ignore = "needs privileged, etcd, nftables, iproute2"]
+#[ignore = "variant of key_cluster::the_guide_grows; needs privileged, etcd, nftables, iproute2"]
 fn after_the_documented_replacement_the_cluster_survives_another_loss() {
     let cluster = fixture::boot(ClusterOptions { machines: 4, ..ClusterOptions::default() });
     let [first, second, lost, new] = [1, 2, 3, 4].map(|host| cluster.machine(host));

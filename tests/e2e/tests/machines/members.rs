@@ -56,7 +56,8 @@ fn a_proxy_discovers_machines_and_starts_while_its_configured_one_is_down() {
 }
 
 #[test]
-#[ignore = "needs privileged, etcd, nftables, iproute2"]
+#[ignore = "variant of members::a_proxy_discovers_machines; \
+            needs privileged, etcd, nftables, iproute2"]
 fn the_proxys_commands_work_while_the_configured_machine_is_lost() {
     let cluster = fixture::start(with_one_etcd(2));
     let [first, second] = [1, 2].map(|host| cluster.machine(host));
@@ -110,7 +111,8 @@ fn a_passwordless_proxy_resumes_its_session_on_other_machines() {
 }
 
 #[test]
-#[ignore = "needs privileged, etcd, nftables, iproute2"]
+#[ignore = "variant of members::a_proxy_discovers_machines; \
+            needs privileged, etcd, nftables, iproute2"]
 fn the_pkcs11_library_keeps_signing_without_its_configured_machine() {
     let cluster = fixture::start(with_one_etcd(2));
     let second = cluster.machine(2);
@@ -184,7 +186,8 @@ fn hsm_shows_the_machines_and_waits_for_one_that_is_cut_off() {
 }
 
 #[test]
-#[ignore = "needs privileged, etcd, nftables, iproute2, faketime"]
+#[ignore = "variant of other_machines::clock_skew_suspends; \
+            needs privileged, etcd, nftables, iproute2, faketime"]
 fn hsm_warns_of_clock_skew() {
     tool::require("faketime");
     let cluster = fixture::start(with_one_etcd(2));

@@ -22,7 +22,7 @@ const VICTIM: u8 = 3;
 const MIN_FAULT_TIME: Duration = Duration::from_secs(12);
 
 #[test]
-#[ignore = "needs privileged, etcd, nftables, iproute2"]
+#[ignore = "variant of outages::any_one_host_may_fail; needs privileged, etcd, nftables, iproute2"]
 fn a_full_disk_costs_no_signature() {
     let cluster = fixture::boot(with_one_etcd(3));
     let victim = cluster.machine(VICTIM);

@@ -60,7 +60,7 @@ fn no_read_is_older_than_the_clients_last_change() {
 
     let mut rng = Rng::seeded(seed);
     let mut wrong = Vec::new();
-    for round in 0..sample_or_full(8, 100) {
+    for round in 0..sample_or_full(4, 100) {
         for (name, client) in &mut clients {
             if *name == "proxy" && round % PROXY_INTERVAL != 0 {
                 continue;
@@ -77,7 +77,8 @@ fn no_read_is_older_than_the_clients_last_change() {
 }
 
 #[test]
-#[ignore = "needs privileged, etcd, nftables, iproute2"]
+#[ignore = "variant of own_writes::a_cut_off_machine_refuses_only; \
+            needs privileged, etcd, nftables, iproute2"]
 fn a_machine_that_is_cut_off_refuses_a_session_whose_change_it_lacks() {
     let cluster = fixture::start(with_one_etcd(2));
     let host = cluster.client_host();

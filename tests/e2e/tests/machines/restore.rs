@@ -15,13 +15,13 @@ const MANY_CHANGES: usize = 4_200;
 const NEW_NAME: &str = "cluster = 'restored'\n";
 
 #[test]
-#[ignore = "slow; needs etcd"]
+#[ignore = "variant of a_recent_backup_is_restored; slow; needs etcd"]
 fn an_old_backup_is_restored_on_etcd() {
     restore_after(&Etcd::start(&["--unsafe-no-fsync"]), MANY_CHANGES);
 }
 
 #[test]
-#[ignore = "slow; needs postgresql"]
+#[ignore = "variant of a_recent_backup_is_restored; slow; needs postgresql"]
 fn an_old_backup_is_restored_on_postgres() {
     let mut server = PostgresServer::primary();
     // Thousands of commits need not wait for a disk.

@@ -7,7 +7,7 @@ use keycore_wire::{ListKeys, MAX_PAGE};
 use crate::fixture;
 
 #[test]
-#[ignore = "needs privileged, etcd, nftables, iproute2"]
+#[ignore = "variant of outages::any_one_host_may_fail; needs privileged, etcd, nftables, iproute2"]
 fn machines_that_have_joined_serve_the_keys_of_the_first() {
     let cluster = fixture::start(ClusterOptions::default());
     for (number, machine) in cluster.machines().iter().enumerate() {

@@ -89,7 +89,7 @@ fn locks_and_missing_privileges_in_postgres_are_reported_until_they_end() {
 }
 
 #[test]
-#[ignore = "needs privileged, postgresql"]
+#[ignore = "variant of store_health::locks_and_missing_privileges; needs privileged, postgresql"]
 fn a_full_disk_of_the_postgres_tables_is_reported_until_space_is_freed() {
     tool::require_privileged();
     // The server reaches this mount through the root of a process of its own user.

@@ -348,7 +348,7 @@ fn chromium_is_served_two_hosts_and_a_protected_route() {
 }
 
 #[test]
-#[ignore = "needs chromium, nss"]
+#[ignore = "variant of chromium_is_served_two_hosts; needs chromium, nss"]
 fn chromium_follows_redirects_within_dev_while_it_trusts_the_ca() {
     let project = tempfile::tempdir().unwrap();
     let application = Upstream::with_page("the local application");

@@ -35,13 +35,13 @@ fn hey_loses_no_request_after_a_flood() {
 }
 
 #[test]
-#[ignore = "needs h2load"]
+#[ignore = "variant of hey_loses_no_request_after_a_flood; needs h2load"]
 fn h2load_loses_no_request_in_a_long_queue() {
     assert_no_failure(Cell::new(Tool::H2load, 2500, Connections::KeepAlive, Disturbance::None));
 }
 
 #[test]
-#[ignore = "needs h2load"]
+#[ignore = "variant of hey_loses_no_request_after_a_flood; needs h2load"]
 fn h2load_loses_no_request_in_a_pause() {
     assert_no_failure(Cell::new(Tool::H2load, 200, Connections::KeepAlive, Disturbance::Pause));
 }

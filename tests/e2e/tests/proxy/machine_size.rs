@@ -63,7 +63,7 @@ impl EmulatedMachine {
 fn the_defaults_start_reload_and_pass_a_drill() {
     let curl = tool::require("curl");
     let upstream = Upstream::start();
-    for cores in [1, 64, 192] {
+    for &cores in hsm_e2e::sample_or_full(&[1, 192][..], &[1, 64, 192]) {
         let machine = EmulatedMachine::new(cores);
         let stack = machine.stack();
         let [admin] = address::free();

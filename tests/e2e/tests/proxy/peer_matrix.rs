@@ -12,7 +12,7 @@ mod world;
 use std::io;
 use std::time::Instant;
 
-use hsm_e2e::tool;
+use hsm_e2e::{sample_or_full, tool};
 
 use crate::testbed::matrix;
 use front::{Front, Proxy};
@@ -26,13 +26,23 @@ const MAX_ROUNDS_PER_PROCESS: usize = 10;
 /// The control repeats a race at least this often, so that it rarely passes by luck.
 const MIN_CONTROL_ROUNDS: usize = 10;
 
+/// The most rounds of a cell without `HSM_TEST_FULL`.
+const MAX_SAMPLE_ROUNDS: usize = 8;
+
 #[test]
 #[ignore = "needs privileged, iproute2, nftables, java, java-http, go, node, chromium"]
 fn the_cells_of_known_faults_pass() {
     let table = Table::read();
-    let cells = table.cells().into_iter().filter(|cell| cell.scenario.ci);
-    assert_cells(&table, cells, |world, lane, cell| {
-        run(world, lane, cell, Proxy::Ours, rounds(cell))
+    let mut cells = table.cells();
+    cells.retain(|cell| cell.scenario.ci);
+    let is_sample = sample_or_full(true, false);
+    if is_sample {
+        // The first peer of each scenario stands for the others.
+        cells.dedup_by(|cell, previous| cell.scenario.name == previous.scenario.name);
+    }
+    assert_cells(&table, cells.into_iter(), |world, lane, cell| {
+        let rounds = if is_sample { rounds(cell).min(MAX_SAMPLE_ROUNDS) } else { rounds(cell) };
+        run(world, lane, cell, Proxy::Ours, rounds)
     });
 }
 

@@ -56,7 +56,7 @@ fn idle_connections_give_their_descriptors_to_new_visitors() {
 }
 
 #[test]
-#[ignore = "needs privileged"]
+#[ignore = "variant of a_shortage_of_descriptors_ends; needs privileged"]
 fn a_shortage_of_threads_ends_no_proxy() {
     const MAX_THREADS: u64 = 60;
     // The limit counts the threads of the real uid, and does not apply to root's capabilities.

@@ -162,7 +162,7 @@ impl Drop for Thaw {
 }
 
 #[test]
-#[ignore = "needs chromium"]
+#[ignore = "variant of a_browser_shows_that_all_is_well; needs chromium"]
 fn a_browser_shows_engines_that_do_not_answer() {
     let browser = Browser::find();
     let curl = tool::require("curl");

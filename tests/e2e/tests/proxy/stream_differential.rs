@@ -129,7 +129,8 @@ fn no_byte_is_lost_to_packet_loss_slow_readers_or_a_missing_close_notify() {
     let mut script = Command::new("unshare");
     script.args(["--net", "--pid", "--fork", "--kill-child"]).arg(python);
     script.arg(source_path("stream_differential/losses.py")).arg(path);
-    for (name, default) in [("HSM_TEST_SEED", "1"), ("HSM_TEST_COUNT", "64")] {
+    let count = hsm_e2e::sample_or_full("24", "64");
+    for (name, default) in [("HSM_TEST_SEED", "1"), ("HSM_TEST_COUNT", count)] {
         script.arg(env::var(name).unwrap_or_else(|_| default.to_owned()));
     }
     assert!(script.env("HSM_PROXY", binary("hsm-proxy")).status().unwrap().success());

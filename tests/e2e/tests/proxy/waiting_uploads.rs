@@ -116,9 +116,9 @@ fn waiting_uploads_complete_one_at_a_time_and_block_no_page() {
 fn uploads_beyond_the_cap_get_503_unless_they_are_buffered() {
     raise_open_files();
     let stack = Stack::start();
-    for load in
-        [LOAD, Load { protocol: Protocol::Http3, ..LOAD }, Load { upstream: SMALL_WINDOW, ..LOAD }]
-    {
+    let loads =
+        [LOAD, Load { protocol: Protocol::Http3, ..LOAD }, Load { upstream: SMALL_WINDOW, ..LOAD }];
+    for load in loads.into_iter().take(hsm_e2e::sample_or_full(1, loads.len())) {
         let outcome = run(&stack, load);
         assert!((200..400).contains(&outcome.arrived) && outcome.has_finding, "{outcome:?}");
     }
@@ -127,7 +127,7 @@ fn uploads_beyond_the_cap_get_503_unless_they_are_buffered() {
 
 /// Three browsers with photos, or gRPC clients whose server pauses.
 #[test]
-#[ignore = "slow; needs privileged"]
+#[ignore = "variant of waiting_uploads_complete_one_at_a_time; slow; needs privileged"]
 fn three_hundred_waiting_uploads_all_arrive_with_256_mib() {
     raise_open_files();
     let stack = Stack::start();

@@ -23,7 +23,8 @@ const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/deploy/devices
 const HOSTS: [&str; 2] = ["www.example.org", "shop.example.org"];
 
 #[test]
-#[ignore = "needs privileged, systemd, iproute2, python3, pebble, softhsm, opensc"]
+#[ignore = "variant of lifecycle::an_adopted_key_is_served; \
+            needs privileged, systemd, iproute2, python3, pebble, softhsm, opensc"]
 fn softhsm() {
     tool::require("pkcs11-tool");
     let machine = prepare(machine());

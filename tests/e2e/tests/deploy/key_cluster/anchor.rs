@@ -37,7 +37,8 @@ fn install_p256_anchor(keys: &Machine) {
 }
 
 #[test]
-#[ignore = "slow; needs privileged, systemd, iproute2, etcd"]
+#[ignore = "variant of gets_a_new_anchor_under_load; \
+            slow; needs privileged, systemd, iproute2, etcd"]
 fn the_anchor_is_replaced_under_load_with_interruptions_and_a_restore() {
     let network = &Network::new();
     let web1 = &network.web1;

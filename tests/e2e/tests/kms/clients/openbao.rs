@@ -16,7 +16,7 @@ fn the_command_line_rotates_and_rewraps() {
 }
 
 #[test]
-#[ignore = "needs kms-clients"]
+#[ignore = "variant of the_command_line_rotates; needs kms-clients"]
 fn the_command_line_logs_in_and_reports_the_status() {
     let terminal = Terminal::open();
     let bao = |arguments: &str| terminal.run(&format!("env -u VAULT_TOKEN bao {arguments}"));
@@ -46,7 +46,7 @@ fn auto_unseal_via_kms_works_unless_the_key_is_disabled() {
 }
 
 #[test]
-#[ignore = "needs kms-clients"]
+#[ignore = "variant of auto_unseal_via_kms; needs kms-clients"]
 fn auto_unseal_via_transit_works_unless_the_key_is_disabled() {
     check_auto_unseal("transit");
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::terminal::Terminal;
 
 #[test]
-#[ignore = "needs kms-clients, ansible"]
+#[ignore = "variant of tables::keys_are_managed; needs kms-clients, ansible"]
 fn ansible_creates_a_key_once_and_deletes_it() {
     tool::require("/usr/bin/ansible");
     let terminal = Terminal::open();
@@ -21,7 +21,7 @@ fn ansible_creates_a_key_once_and_deletes_it() {
 }
 
 #[test]
-#[ignore = "slow; needs kms-clients, opentofu"]
+#[ignore = "variant of tables::keys_are_managed; slow; needs kms-clients, opentofu"]
 fn opentofu_applies_and_destroys_keys_of_both_apis() {
     let tofu = tool::from_environment("opentofu", "tofu");
     let plugins = tofu.ancestors().nth(2).unwrap().join("plugins/registry.terraform.io/hashicorp");

@@ -8,7 +8,7 @@ use super::terminal::Terminal;
 const PROFILE: &str = "[storage]\naws_access_key_id = storage\naws_secret_access_key = storage\n";
 
 #[test]
-#[ignore = "needs kms-clients, ruby-s3"]
+#[ignore = "variant of tables::requests_survive_killed; needs kms-clients, ruby-s3"]
 fn ruby_decrypts_python_objects_across_an_engine_kill_and_a_key_rotation() {
     tool::require("/var/lib/dpkg/info/ruby-aws-sdk-s3.list");
     let mut terminal = Terminal::open();

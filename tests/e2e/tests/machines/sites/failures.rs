@@ -28,7 +28,8 @@ enum Fault {
 }
 
 #[test]
-#[ignore = "needs privileged, etcd, nftables, iproute2, pebble"]
+#[ignore = "variant of sites::any_proxy_answers_challenges; \
+            needs privileged, etcd, nftables, iproute2, pebble"]
 fn sites_change_during_failures_on_etcd() {
     on_etcd(&[(Fault::LinkStopped, 2), (Fault::MachineKilled, 1)]);
 }

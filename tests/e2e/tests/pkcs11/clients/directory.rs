@@ -19,7 +19,8 @@ const ENTRY: &str = "printf 'dn: cn=Ann,dc=example,dc=org\\nobjectClass: person\
                      ldapadd -Q -Y EXTERNAL -H ldapi://%2frun%2fdirsrv%2fslapd-main.socket";
 
 #[test]
-#[ignore = "needs privileged, systemd, iproute2, 389-ds, nss"]
+#[ignore = "variant of nss::certutil_generates_keys; \
+            needs privileged, systemd, iproute2, 389-ds, nss"]
 fn attributes_are_encrypted_and_read_again_after_a_restart() {
     tool::require_all(["ns-slapd", "ldapadd", "modutil", "curl", "openssl"]);
     let machine = Machine::with_pkcs11_library();

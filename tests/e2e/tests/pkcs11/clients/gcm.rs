@@ -60,7 +60,7 @@ with pkcs11.lib(sys.argv[1]).get_token(token_label="web").open(user_pin=sys.argv
 }
 
 #[test]
-#[ignore = "needs java"]
+#[ignore = "variant of pykcs11_encrypts_with_its_own_iv; needs java"]
 fn java_encrypts_with_its_own_iv_or_the_providers() {
     let source = r#"
 import java.security.*;

@@ -10,7 +10,8 @@ const ZONE: &str = "$ORIGIN example.org.\n$TTL 3600\n@ SOA ns admin 1 3600 900 8
                     ns\nns A 127.0.0.1\n";
 
 #[test]
-#[ignore = "needs privileged, systemd, iproute2, knot"]
+#[ignore = "variant of command_line_tools_sign_and_issue; \
+            needs privileged, systemd, iproute2, knot"]
 fn knot_signs_a_zone_and_rolls_its_key_over() {
     tool::require_all(["knotd", "kzonecheck"]);
     let machine = Machine::with_pkcs11_library();

@@ -27,7 +27,8 @@ const UNRESTRICTED_CONNECTOR: &str = "</Connector>
 const HSM: &str = "runuser -u tomcat -- hsm --user tomcat --peer";
 
 #[test]
-#[ignore = "needs privileged, systemd, iproute2, tomcat, opensc"]
+#[ignore = "variant of java_serves_every_group; \
+            needs privileged, systemd, iproute2, tomcat, opensc"]
 fn tomcat_serves_with_a_tls_only_key_and_with_an_unrestricted_key() {
     tool::require_all(["/usr/share/tomcat10/bin/catalina.sh", "curl", "openssl", "pkcs11-tool"]);
     let machine = Machine::with_pkcs11_library();

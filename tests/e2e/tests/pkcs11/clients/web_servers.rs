@@ -110,12 +110,25 @@ fn assert_bound_to_tls(machine: &Machine) {
 }
 
 #[test]
-#[ignore = "needs privileged, systemd, iproute2, procps, nginx, apache2, haproxy, \
-            pkcs11-engine, pkcs11-provider, jemalloc"]
-fn web_servers_lose_no_handshake() {
-    let programs = ["nginx", "apache2", "haproxy", "openssl", "engines-3/pkcs11.so"];
-    tool::require_all(programs);
-    tool::require("ossl-modules/pkcs11.so");
+#[ignore = "needs privileged, systemd, iproute2, procps, nginx, pkcs11-engine, pkcs11-provider"]
+fn nginx_loses_no_handshake() {
+    tool::require("nginx");
+    nginx(&prepare());
+}
+
+#[test]
+#[ignore = "variant of nginx_loses_no_handshake; needs privileged, systemd, iproute2, procps, \
+            apache2, haproxy, pkcs11-engine, pkcs11-provider, jemalloc"]
+fn apache_and_haproxy_lose_no_handshake() {
+    tool::require_all(["apache2", "haproxy"]);
+    let machine = prepare();
+    apache(&machine);
+    haproxy(&machine);
+}
+
+/// Boots a machine with both of OpenSSL's modules, and a key and a certificate for each.
+fn prepare() -> Machine {
+    tool::require_all(["openssl", "engines-3/pkcs11.so", "ossl-modules/pkcs11.so"]);
     let machine = Machine::with_pkcs11_library();
     machine.follow_doc_section(&DOC_PAGES, "## OpenSSL", &[]);
     machine.follow_doc_section(&DOC_PAGES, "### OpenSSL's engine", &[]);
@@ -124,9 +137,7 @@ fn web_servers_lose_no_handshake() {
     sign_csr(&machine, "www.csr", "/etc/ssl/www.pem");
     generate_signing_key(&machine);
     machine.run("mkdir drill && ln -s /run/hsm-engine drill/run").success();
-    nginx(&machine);
-    apache(&machine);
-    haproxy(&machine);
+    machine
 }
 
 fn nginx(machine: &Machine) {

@@ -95,7 +95,7 @@ fn the_script_passes_with_a_slow_page() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "variant of the_script_fails_if_one_request_is_lost; slow"]
 fn the_script_fails_with_a_slow_page_if_handshakes_are_lost() {
     let temporary = tempfile::tempdir().unwrap();
     let directory = temporary.path().to_owned();

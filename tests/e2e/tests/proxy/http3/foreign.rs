@@ -62,7 +62,7 @@ fn a_client_keeps_its_connection_id_while_it_retires_many_others() {
 }
 
 #[test]
-#[ignore = "needs chromium"]
+#[ignore = "variant of three_stalled_uploads_of_chromium; needs chromium"]
 fn chromium_shows_a_page() {
     let site = Site::start("");
     let page = site.browse(site.proxy.address.port());

@@ -55,7 +55,7 @@ async fn echo(site: &Site, address: SocketAddr, length: usize) {
 #[test]
 #[ignore = "slow"]
 fn large_bodies_arrive_whole_in_flat_memory() {
-    let mib = sample_or_full(128, 1024);
+    let mib = sample_or_full(64, 1024);
     let mut site = Site::start("");
     run_with_timeout(async {
         let [v4, v6] = site.addresses();

@@ -79,7 +79,7 @@ async fn serve(stream: UnixStream, page: Arc<str>, unread: Arc<Semaphore>) -> io
 }
 
 #[test]
-#[ignore = "needs chromium"]
+#[ignore = "variant of chromium_gets_413_from_an_upstream; needs chromium"]
 fn chromium_on_a_slow_link_gets_413_from_the_proxy_and_from_the_upstream() {
     let script =
         "const responses = await Promise.all([post('/', 900001), post('/refuse', 900000)]);

@@ -130,13 +130,13 @@ fn openssl_interoperates(set: &str) {
 }
 
 #[test]
-#[ignore = "needs openssl-4"]
+#[ignore = "variant of openssl_interoperates_with_ml_dsa_87; needs openssl-4"]
 fn openssl_interoperates_with_ml_dsa_44() {
     openssl_interoperates("44");
 }
 
 #[test]
-#[ignore = "needs openssl-4"]
+#[ignore = "variant of openssl_interoperates_with_ml_dsa_87; needs openssl-4"]
 fn openssl_interoperates_with_ml_dsa_65() {
     openssl_interoperates("65");
 }

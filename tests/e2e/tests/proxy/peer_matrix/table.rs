@@ -101,7 +101,7 @@ impl Link {
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub(super) struct Scenario {
-    name: String,
+    pub(super) name: String,
     #[serde(default)]
     pub(super) ci: bool,
     /// The peers under test, as `NAME/VERSION`. If both lists are empty, all peers are.
