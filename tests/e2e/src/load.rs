@@ -28,12 +28,18 @@ pub struct Load {
 impl Load {
     /// Starts clients of `localhost` that resume their sessions where they can.
     pub fn start(address: SocketAddr, ca: &Path) -> Self {
-        Self::with_resumption(address, "localhost", ca, Resumption::default())
+        Self::with_resumption(address, "localhost", ca, Resumption::default(), Duration::ZERO)
     }
 
     /// Starts clients that never resume, so each connection needs a signature.
     pub fn with_full_handshakes(address: SocketAddr, host: &'static str, ca: &Path) -> Self {
-        Self::with_resumption(address, host, ca, Resumption::disabled())
+        Self::with_resumption(address, host, ca, Resumption::disabled(), Duration::ZERO)
+    }
+
+    /// Like [`Self::with_full_handshakes`], with up to a hundred a second. A test that waits for a
+    /// timer would otherwise occupy all cores meanwhile.
+    pub fn paced(address: SocketAddr, host: &'static str, ca: &Path) -> Self {
+        Self::with_resumption(address, host, ca, Resumption::disabled(), Duration::from_millis(40))
     }
 
     fn with_resumption(
@@ -41,6 +47,7 @@ impl Load {
         host: &'static str,
         ca: &Path,
         resumption: Resumption,
+        pause: Duration,
     ) -> Self {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(ca).expect("a certificate")).expect("a CA");
@@ -57,6 +64,7 @@ impl Load {
                 while !stopped.load(Relaxed) {
                     get(address, host, &config).expect("a response");
                     served.fetch_add(1, Relaxed);
+                    std::thread::sleep(pause);
                 }
             })
         });

@@ -51,7 +51,7 @@ fn no_handshake_is_lost_if_one_machine_lacks_the_device_or_its_device_hangs() {
     proxy.start(&engines, &second.path("password"), &proxy.site(HOST));
     let ca = second.path("root.pem");
     wait::eventually("the site is served", || proxy.connect(HOST, &ca).is_ok());
-    let load = Load::with_full_handshakes(proxy.tls, HOST, &ca);
+    let load = Load::paced(proxy.tls, HOST, &ca);
     load.await_progress();
 
     let timeouts = "call-timeout = '1s'\nmax-wait = '1s'\nrestart-wait = '1s'";

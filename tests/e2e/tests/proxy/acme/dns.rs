@@ -181,7 +181,7 @@ fn a_wildcard_is_validated_after_dns_propagation_and_renewed_under_load() {
     let first = proxy.certificate().unwrap();
     assert_eq!(servers.records(), 0);
 
-    let load = Load::with_full_handshakes(proxy.tls, "any.by-itself.example", &root);
+    let load = Load::paced(proxy.tls, "any.by-itself.example", &root);
     wait::until("the certificate is renewed", TIMEOUT, || {
         load.await_progress();
         proxy.certificate().filter(|current| *current != first)
