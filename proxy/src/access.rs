@@ -42,7 +42,7 @@ pub(crate) struct AccessControl {
 
 /// HTTP Basic authentication (RFC 7617).
 pub(crate) struct BasicAuth {
-    /// `None` if the file has never been readable. Then all requests are refused.
+    /// `None` if the file can't be read. Then all requests are refused.
     pub(crate) file: Option<Arc<PasswordFile>>,
     pub(crate) realm: Realm,
 }

@@ -3,6 +3,8 @@
 //! A file that becomes unusable keeps its last good version. Without one, the caller substitutes
 //! something that fails closed. An edited configuration needs every file of its restrictions, so
 //! no last good version of those ever meets settings for which it was not written.
+//!
+//! A list of who is admitted keeps no version once it is gone: deleting it must end their access.
 
 use std::any::{Any, TypeId};
 use std::cell::RefCell;
@@ -11,6 +13,8 @@ use std::fmt::{self, Display};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use rustix::io::Errno;
 
 use crate::config::{Config, Document};
 use crate::file_io;
@@ -21,7 +25,7 @@ const LAST_GOOD_NOTE: &str = "its last good version is used until the proxy rest
 #[derive(Default)]
 pub(crate) struct FileLoader<'a> {
     previous: Option<&'a LoadedFiles>,
-    /// Whether the files with [`Role::Grant`] keep their previous versions.
+    /// Whether the files with [`Role::Grant`] or [`Role::AllowList`] keep their previous versions.
     keeps_grants: bool,
     document: Option<&'a Document>,
     loaded: RefCell<LoadedFiles>,
@@ -51,9 +55,13 @@ pub(crate) struct Unusable {
 /// The purpose of a file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// A restriction whose new contents may be meant only for an edit, like an `allow-file`.
+    /// A restriction whose new contents may be meant only for an edit, like `client-ca`.
     Grant,
-    /// Any other restriction. Bans, revocations and removed passwords must never wait.
+    /// An `allow-file`. It is like a grant, but admits nobody once it is gone.
+    AllowList,
+    /// A password file. Its changes never wait, and it admits nobody once it is gone.
+    Passwords,
+    /// Any other restriction. Bans and revocations must never wait.
     Restriction,
     /// No restriction, like error pages.
     Other,
@@ -96,7 +104,7 @@ impl<'a> FileLoader<'a> {
         Self { previous, ..Self::default() }
     }
 
-    /// Returns a loader that does not read the files with [`Role::Grant`] again.
+    /// Returns a loader that ignores new contents with [`Role::Grant`] or [`Role::AllowList`].
     pub(crate) fn keeping_grants(previous: &'a LoadedFiles) -> Self {
         Self { keeps_grants: true, ..Self::new(Some(previous)) }
     }
@@ -155,16 +163,20 @@ impl<'a> FileLoader<'a> {
         E: Display + Send + Sync + 'static,
     {
         let version = self.once(path, || {
-            if let Some(previous) = self.previous
-                && self.keeps_grants
-                && role == Role::Grant
-                && !previous.read_errors.get(path).is_some_and(|error| is_transient(error))
-                && let Some(kept) = previous.get(path)
-            {
-                return kept;
-            }
-            Arc::new(match parse(self.read(path, read)) {
+            let contents = match self.kept_grant(role, path) {
+                None => self.read(path, read),
+                Some(kept) if role == Role::AllowList => match file_io::call(path, read) {
+                    Err(error) if !is_transient(&error) => Err(self.note_read_error(path, error)),
+                    Ok(_) | Err(_) => return kept,
+                },
+                Some(kept) => return kept,
+            };
+            // A transient error says nothing about the file, so it locks nobody out.
+            let is_gone = contents.as_ref().is_err_and(|error| !is_transient(error));
+            let admits_nobody = is_gone && matches!(role, Role::AllowList | Role::Passwords);
+            Arc::new(match parse(contents) {
                 Ok(content) => Version::Current(content),
+                Err(error) if admits_nobody => Version::Unusable(Arc::new(error)),
                 Err(error) => match self.previous::<T, E>(path) {
                     Some(content) => Version::LastGood(content, Arc::new(error)),
                     None => Version::Unusable(Arc::new(error)),
@@ -185,6 +197,14 @@ impl<'a> FileLoader<'a> {
             }
         }
         version.result()
+    }
+
+    /// Returns the previous version of a file whose new contents have to wait for an edit.
+    fn kept_grant<V: Send + Sync + 'static>(&self, role: Role, path: &Path) -> Option<Arc<V>> {
+        let previous = self.previous?;
+        let waits = self.keeps_grants && matches!(role, Role::Grant | Role::AllowList);
+        let is_retried = previous.read_errors.get(path).is_some_and(|error| is_transient(error));
+        if waits && !is_retried { previous.get(path) } else { None }
     }
 
     /// Returns this configuration's version of a file. Only the first call runs `load`, even if the
@@ -208,11 +228,13 @@ impl<'a> FileLoader<'a> {
         if let Some(error) = self.loaded.borrow().read_errors.get(path) {
             return Err(copy(error));
         }
-        file_io::call(path, operation).map_err(|error| {
-            let returned = copy(&error);
-            self.loaded.borrow_mut().read_errors.insert(path.to_owned(), Arc::new(error));
-            returned
-        })
+        file_io::call(path, operation).map_err(|error| self.note_read_error(path, error))
+    }
+
+    fn note_read_error(&self, path: &Path, error: io::Error) -> io::Error {
+        let returned = copy(&error);
+        self.loaded.borrow_mut().read_errors.insert(path.to_owned(), Arc::new(error));
+        returned
     }
 
     /// Returns the version of a file that the previous configuration uses. The types are those with
@@ -277,6 +299,14 @@ impl LoadedFiles {
         all.map(|(path, file)| (&**path, &*file.reason))
     }
 
+    /// Returns those of the [lacking](Self::lacking) files that did not exist.
+    pub(crate) fn missing(&self) -> HashSet<PathBuf> {
+        let is_missing = |path: &&Path| {
+            self.read_errors.get(*path).is_some_and(|error| error.kind() == ErrorKind::NotFound)
+        };
+        self.lacking().map(|(path, _)| path).filter(is_missing).map(Path::to_owned).collect()
+    }
+
     /// Whether a file has become readable after an error that ends without a change to the file,
     /// such as a timeout or a lack of file descriptors. Blocks.
     pub(crate) fn has_recovered(&self) -> bool {
@@ -325,7 +355,7 @@ fn is_transient(error: &io::Error) -> bool {
         | ErrorKind::PermissionDenied
         | ErrorKind::IsADirectory
         | ErrorKind::NotADirectory => false,
-        _ => error.raw_os_error().is_some(),
+        _ => Errno::from_io_error(error).is_some_and(|errno| errno != Errno::LOOP),
     }
 }
 
@@ -353,6 +383,33 @@ mod tests {
             let files = FileLoader::new(previous);
             assert_eq!([(); 3].map(|()| load(&files, Err("damaged"))), [expected; 3]);
             assert_eq!((calls.get(), files.unusable()), (1, vec!["damaged".to_owned()]));
+        }
+    }
+
+    #[test]
+    fn only_a_lasting_error_ends_the_access_that_a_list_gives() {
+        let load = |files: &FileLoader<'_>, role, read: Result<u8, Errno>| {
+            files.load(role, Path::new("list"), move |_| Ok(read?), |read| read).ok()
+        };
+        for (role, when_gone) in [
+            (Role::Passwords, None),
+            (Role::AllowList, None),
+            (Role::Grant, Some(1)),
+            (Role::Restriction, Some(1)),
+        ] {
+            let first = FileLoader::default();
+            load(&first, role, Ok(1));
+            let first = first.finish();
+            for (errno, expected) in [
+                (Errno::NOENT, when_gone),
+                (Errno::ACCESS, when_gone),
+                (Errno::MFILE, Some(1)),
+                (Errno::TIMEDOUT, Some(1)),
+            ] {
+                for files in [FileLoader::new(Some(&first)), FileLoader::keeping_grants(&first)] {
+                    assert_eq!(load(&files, role, Err(errno)), expected, "{errno}");
+                }
+            }
         }
     }
 }

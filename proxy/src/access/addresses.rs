@@ -18,7 +18,7 @@ const MAX_FILE_SIZE: usize = 16 << 20;
 /// The addresses that a site or route admits.
 pub(crate) struct Addresses {
     filter: AddressFilter,
-    /// The files that are usable, or have been.
+    /// The files that have a usable version.
     allowed: Vec<(PathBuf, Arc<NetworkList>)>,
     denied: Vec<(PathBuf, Arc<NetworkList>)>,
 }
@@ -36,7 +36,7 @@ impl Addresses {
     ) -> Self {
         let allowed = filter.allow_files.iter().filter_map(|path| {
             let parse = |text: &str| NetworkList::parse(text, "allow").map(Arc::new);
-            let list = load(("allow-file", Role::Grant), path, files, parse);
+            let list = load(("allow-file", Role::AllowList), path, files, parse);
             let list = list.inspect_err(|error| refuse(path, error)).ok()?;
             if list.networks.is_empty() {
                 let reason = format_args!("allow-file: {} has no networks", path.display());

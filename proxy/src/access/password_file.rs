@@ -122,7 +122,7 @@ impl PasswordLoader<'_> {
             file.map_err(|source| PasswordFileError { path: path.to_owned(), source })
         };
         let read = |path: &Path| keycore_files::read(path, MAX_FILE_SIZE);
-        let file = files.load(Role::Restriction, path, read, parse)?;
+        let file = files.load(Role::Passwords, path, read, parse)?;
         if file.users.is_empty() {
             files.warn(Effect::SomeRefused, &no_users(&path.display()));
         }

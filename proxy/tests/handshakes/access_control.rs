@@ -52,7 +52,7 @@ fn a_user_is_logged_and_loses_access_when_the_file_changes() {
 
     std::fs::remove_file(&users).unwrap();
     proxy.reload(&proxy.config()).unwrap_err();
-    assert!(send(&proxy, "GET /", AS_ANN, "").starts_with("401 "));
+    assert!(send(&proxy, "GET /", AS_ANN, "").starts_with("503 "));
 }
 
 #[test]

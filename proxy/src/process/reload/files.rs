@@ -1,5 +1,6 @@
 //! Detection of file changes by polling.
 
+use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -93,6 +94,16 @@ impl WatchedFiles {
         self.busy_polls = 0;
     }
 
+    /// Corrects the baseline for files that did not exist when they were read. One that was away
+    /// only between two polls may return with the same stamp, for example behind a new link.
+    pub(super) fn mark_missing(&mut self, missing: &HashSet<PathBuf>) {
+        for (path, loaded) in self.paths.iter().zip(&mut self.loaded) {
+            if missing.contains(path) {
+                *loaded = Err(io::ErrorKind::NotFound);
+            }
+        }
+    }
+
     /// Takes the current state as the baseline if it has not changed for a whole interval, and
     /// returns whether it did. Call this after reading the files.
     pub(super) fn mark_loaded_if_stable(&mut self) -> bool {
@@ -163,5 +174,17 @@ mod tests {
         std::fs::rename(&file, &other).unwrap();
         assert!(!files.poll());
         assert!(files.poll(), "the file was replaced by a rename");
+    }
+
+    #[test]
+    fn the_return_of_a_file_is_detected_although_no_poll_saw_it_missing() {
+        let directory = tempfile::tempdir().unwrap();
+        let [present, absent] = ["present", "absent"].map(|name| directory.path().join(name));
+        std::fs::write(&present, "one").unwrap();
+        for (path, has_changed) in [(present, true), (absent, false)] {
+            let mut files = WatchedFiles::new(vec![path.clone()]);
+            files.mark_missing(&[path].into());
+            assert_eq!(files.poll(), has_changed);
+        }
     }
 }

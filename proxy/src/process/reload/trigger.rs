@@ -57,6 +57,7 @@ async fn follow_triggers(
             }
             () = sleep(watched.referenced.interval.max(watched.configuration.interval)) => {
                 watched.for_document.replace(reloader.document_files());
+                watched.referenced.mark_missing(&reloader.generation().files.missing());
                 let polled = tokio::task::spawn_blocking(move || (watched.poll(), watched)).await;
                 let Ok((changed, returned)) = polled else { std::future::pending::<!>().await };
                 watched = returned;

@@ -66,14 +66,15 @@ fn a_missing_password_file_delays_no_revocation_or_renewal() {
     fs::write(&users, ANN).unwrap();
     proxy.reload(&proxy.config()).unwrap();
     assert_healthy(&proxy);
+    assert_eq!(status(&Client::new(&proxy), A), Some(200));
 
     fs::remove_file(&users).unwrap();
     ca.revoke(&[1]);
     proxy.renew(B);
     for _ in 0..2 {
         proxy.reload(&proxy.config()).unwrap_err();
-        assert_eq!(status(&Client::new(&proxy), A), Some(200));
-        assert_reported(&proxy, A, "stale-file", &users);
+        assert_eq!(status(&Client::new(&proxy), A), Some(503));
+        assert_reported(&proxy, A, "unusable-file", &users);
     }
     // These clients trust only the renewed certificate.
     let client = |serial| Client::new(&proxy).with_certificate(&ca.issue("alice", serial));

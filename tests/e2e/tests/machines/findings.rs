@@ -251,9 +251,9 @@ impl Operator<'_> {
     }
 
     fn replacements(&self) {
-        self.machine.run("echo \"user:$(openssl passwd -6 secret)\" >users");
+        self.machine.run("echo 192.0.2.1 >bans");
         let site = self.site("a", "long", "respond:200") + &self.site("b", "good", "respond:200");
-        self.configure(&format!("{site}basic-auth = {:?}", self.machine.path("users"))).success();
+        self.configure(&format!("{site}deny-file = {:?}", self.machine.path("bans"))).success();
         for (chain, cause) in [
             ("broken-chain", "which is not in the file"),
             ("rekeyed", "with another key"),
@@ -282,14 +282,14 @@ impl Operator<'_> {
         self.await_check(0, |_| true);
         self.install("b", "good");
         self.install("a", "alone");
-        self.machine.run("mv users moved");
+        self.machine.run("mv bans moved");
         let all = [
             ("stale", "a.hsm.test", "the issuer \"CN=Issuer\""),
-            ("stale-file", "b.hsm.test", "users: No such file"),
+            ("stale-file", "b.hsm.test", "bans: No such file"),
         ];
         self.expect(&all, 1);
         self.install("a", "good");
-        self.machine.run("mv moved users");
+        self.machine.run("mv moved bans");
         self.expect_repaired(&all);
 
         wait::eventually("the listing has the key of all three sites", || {

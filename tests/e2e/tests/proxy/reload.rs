@@ -1,5 +1,6 @@
 //! `hsm-proxy run` loads another certificate and another configuration while it serves.
 
+mod deleted_files;
 mod generated;
 mod growth;
 mod guarded_sites;

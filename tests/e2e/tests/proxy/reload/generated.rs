@@ -1,7 +1,7 @@
 //! Makes generated sequences of edits, damaged files, emptied lists, bans and repairs.
 //!
 //! After each step, the proxy must answer exactly like a new process that was started with one
-//! configuration that was on disk, and with undamaged files.
+//! configuration that was on disk, and with undamaged files. A deleted password file stays deleted.
 
 mod edits;
 mod visitors;
@@ -19,6 +19,9 @@ use world::{Files, Instance, World};
 /// The files whose new contents wait with a rejected edit.
 const GRANTS: [&str; 4] = ["office", "vpn", "ca", "lb"];
 
+/// The files that are damaged by deleting them, because any text is a valid password file.
+const PASSWORD_FILES: [&str; 2] = ["staff", "admins"];
+
 /// The files that can be changed or damaged. Several sites name each.
 const FILES: [&str; 11] = [
     "staff",
@@ -35,7 +38,7 @@ const FILES: [&str; 11] = [
 ];
 
 /// The steps that come before the random ones.
-const FIRST_STEPS: [Step; 11] = [
+const FIRST_STEPS: [Step; 13] = [
     Step::Empty("bans"),
     Step::Edit,
     Step::Damage("bans"),
@@ -47,6 +50,8 @@ const FIRST_STEPS: [Step; 11] = [
     Step::Mistype,
     Step::Change("bans"),
     Step::Repair,
+    Step::Damage("admins"),
+    Step::Change("admins"),
 ];
 
 #[derive(Clone, Copy, Debug)]
@@ -86,7 +91,7 @@ fn all_sites_are_served_by_one_configuration_that_was_on_disk() {
     let mut state = State { world: &world, disk: settings.clone(), served: settings, usable };
     let _process = running.start(&state.disk);
     let mut tally = BTreeMap::<_, usize>::new();
-    for number in 0..sample_or_full(18, 150) {
+    for number in 0..sample_or_full(20, 150) {
         let first = FIRST_STEPS.get(number).copied();
         let step = first.unwrap_or_else(|| Step::random(&mut random));
         let is_requested = first.is_none() && random.one_in(2);
@@ -112,6 +117,8 @@ fn all_sites_are_served_by_one_configuration_that_was_on_disk() {
         let actual = running.visit();
         for (actual, expected) in actual.iter().zip(&expected) {
             assert_same(actual, expected, &place);
+            let is_refusing = actual.values().any(|response| response.status == "503");
+            assert!(!is_refusing || state.lacks_passwords(), "{place}: {actual:?}");
         }
         running.assert_explain_agrees(&actual);
         *tally.entry((is_invalid, is_rejected)).or_default() += 1;
@@ -158,7 +165,8 @@ impl State<'_> {
         };
         let old = self.usable.remove(&name);
         match step {
-            Step::Damage(_) => self.world.damage(&name),
+            Step::Damage(_) if self.is_deleted(&name) => self.world.delete(Files::OnDisk, &name),
+            Step::Damage(_) => self.world.write(Files::OnDisk, &name, "127.0.1.0/24,\n"),
             _ => {
                 let contents = match step {
                     Step::Empty(_) => String::new(),
@@ -183,9 +191,20 @@ impl State<'_> {
             let waits = is_rejected && GRANTS.contains(&world::stem(&name));
             if let Some(contents) = self.usable.get(&name).filter(|_| !waits) {
                 self.world.write(Files::Expected, &name, contents);
+            } else if self.is_deleted(&name) {
+                self.world.delete(Files::Expected, &name);
             }
         }
         is_rejected
+    }
+
+    fn is_deleted(&self, name: &str) -> bool {
+        PASSWORD_FILES.contains(&name) && !self.usable.contains_key(name)
+    }
+
+    /// Whether the served settings name a deleted password file.
+    fn lacks_passwords(&self) -> bool {
+        self.served.files().iter().any(|name| self.is_deleted(name))
     }
 
     fn is_invalid(&self) -> bool {
@@ -200,7 +219,6 @@ impl State<'_> {
 #[track_caller]
 fn assert_same(actual: &Responses, expected: &Responses, place: &str) {
     for (request, response) in actual {
-        assert_ne!(response.status, "503", "{place}: {request}");
         assert_eq!(*response, expected[request], "{place}: {request}");
     }
 }

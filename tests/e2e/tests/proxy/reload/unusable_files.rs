@@ -319,12 +319,15 @@ fn an_upgrade_fails_only_if_the_new_process_would_lack_more() {
         let url = format!("http://{admin}/readyz");
         run(Command::new(hsm_e2e::tool::require("curl")).args(["--silent", &url]))
     };
-    fs::remove_file(&users).unwrap();
+    fs::remove_file(&bans).unwrap();
     proxy.await_reload();
     proxy.program().signal(Signal::USR2);
     wait::eventually("the failure is reported", || readiness().stdout.contains("upgrade-failed"));
 
-    replace(&users, USERS);
+    replace(&bans, "");
+    proxy.await_reload();
+    // The running process lacks this file too.
+    fs::remove_file(&users).unwrap();
     proxy.await_reload();
     proxy.program().signal(Signal::USR2);
     let _successor = Successor(Pid::from_raw(proxy.successor()).unwrap());

@@ -124,14 +124,8 @@ impl World {
         other.to_owned()
     }
 
-    pub(super) fn damage(&self, name: &str) {
-        let path = self.path(Files::OnDisk, name);
-        if matches!(name, "staff" | "admins") {
-            // Any text is a valid password file.
-            let _may_be_missing = fs::remove_file(path);
-        } else {
-            replace(&path, "127.0.1.0/24,\n");
-        }
+    pub(super) fn delete(&self, files: Files, name: &str) {
+        let _may_be_missing = fs::remove_file(self.path(files, name));
     }
 }
 
