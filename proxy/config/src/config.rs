@@ -67,6 +67,7 @@ use keycore_files::Resources;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use crate::snapshot::Snapshot;
 pub use access::{AddressFilter, DroppedProtection};
 pub use access::{AuthService, CopiedHeader, Realm};
 pub use acme::{
@@ -190,6 +191,9 @@ pub struct Config {
     /// The SHA-256 of its text and that of the included files, by which a reload detects an edit.
     #[serde(skip)]
     pub digest: Vec<u8>,
+    /// Those texts, for [`Config::load_snapshot`].
+    #[serde(skip)]
+    pub snapshot: Snapshot,
     /// The included files that were not empty.
     #[serde(skip)]
     pub included_files: Vec<PathBuf>,
@@ -238,6 +242,16 @@ impl Config {
         document: Option<&Arc<Document>>,
         omissions: Omissions<'_>,
     ) -> Result<(Self, Vec<Source>), ConfigError> {
+        Self::resolve_with(main, include::read, document, omissions)
+    }
+
+    /// Like [`Self::resolve`], with the included files that `read_included` returns.
+    fn resolve_with(
+        main: ParsedFile,
+        read_included: impl FnOnce(&mut Self, &Source) -> Result<Vec<Source>, ConfigError>,
+        document: Option<&Arc<Document>>,
+        omissions: Omissions<'_>,
+    ) -> Result<(Self, Vec<Source>), ConfigError> {
         let local = main.tables.control.is_some().then(|| Arc::new(main.clone()));
         let ParsedFile { source: main, tables } = main;
         let mut config = Self { file: main.path.clone(), ..tables };
@@ -246,7 +260,7 @@ impl Config {
             main.outline.is_admin_on_all_addresses && ipv6::is_supported();
         let defaults = config.site_defaults.clone();
         config.complete_tables(&main.outline, defaults.as_deref());
-        let included = include::read(&mut config, &main)?;
+        let included = read_included(&mut config, &main)?;
         let mut sources = vec![main];
         for source in included {
             let ParsedFile { source, tables: mut part } = include::parse(source)?;
@@ -265,6 +279,8 @@ impl Config {
             config.forwarded_files.push(file);
         }
         config.digest = source::digest(&sources);
+        let files = sources.iter().filter_map(|it| Some((it.path.clone()?, it.text.clone())));
+        config.snapshot = files.collect();
         if config.control.is_some() && !is_listen_set {
             config.proxy.listen.clear();
         }
@@ -328,6 +344,19 @@ impl Config {
     /// The same as [`Self::load`].
     pub fn load_text(path: &Path, text: &str) -> Result<Self, ConfigError> {
         Self::from_file(Source::new(Some(path.to_owned()), text).parse()?, None)
+    }
+
+    /// Like [`Self::load`], as if the file and those that it includes had their earlier texts.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Self::load`].
+    pub fn load_snapshot(snapshot: &Snapshot) -> Result<Self, ConfigError> {
+        let mut sources = snapshot.files().map(|(path, text)| Source::new(Some(path.into()), text));
+        let main = sources.next().unwrap_or_else(|| Source::new(None, "")).parse()?;
+        let included = |_: &mut Self, _: &Source| Ok(sources.collect());
+        let (config, _) = Self::resolve_with(main, included, None, Omissions::Reject)?;
+        Ok(config.optimized())
     }
 
     /// Gives each unusable `accept-forwarded-file` the networks that it has in `previous`.

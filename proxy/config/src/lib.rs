@@ -11,5 +11,6 @@ pub mod header_name;
 pub mod import;
 pub mod prefix_map;
 pub mod script_name;
+pub mod snapshot;
 pub mod trust;
 pub mod url_path;

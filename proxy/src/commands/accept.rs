@@ -7,7 +7,6 @@ use keycore_service::log::print_error;
 
 use super::service::Service;
 use crate::certs::history::{ChangeId, History};
-use crate::config::Config;
 
 /// Options of `hsm-proxy accept`.
 #[derive(Debug, clap::Args)]
@@ -22,7 +21,7 @@ pub(crate) struct Options {
 pub(crate) fn run(
     Options { id, service }: &Options,
 ) -> Result<ExitCode, Box<dyn std::error::Error>> {
-    let state_dir = Config::load(&service.enter()?.acme_file()?)?.acme.state_dir;
+    let state_dir = service.enter()?.load_for_acme()?.acme.state_dir;
     let cause = match History::new(&state_dir).accept(*id) {
         Ok(reason) => {
             let reason = reason.replace(keycore_files::is_unprintable, " ");

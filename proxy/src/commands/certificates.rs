@@ -27,7 +27,7 @@ use crate::config::{Config, SiteSettings};
 use crate::finding::Kind;
 use crate::generation::SharedResources;
 use crate::process::control::Store;
-use crate::process::reload::{Served, query_proxy};
+use crate::process::reload::{Served, query_proxy, query_served};
 use crate::signing::engine_keys::EngineKeys;
 use crate::signing::keys::KeySource;
 
@@ -79,12 +79,18 @@ enum Key {
 /// Prints the listing. An error is a usage error.
 pub(super) fn run(options: &Options) -> Result<ExitCode, Box<dyn Error>> {
     let mut target = options.service.enter()?;
-    let config = target.load()?;
+    let name = target.reload_name();
+    let (config, answer) = match target.load() {
+        Ok(config) => (config, query_proxy(&name, QUERY).unwrap_or_default()),
+        Err(error) => {
+            error.ask_proxy(|| Some((target.load_served()?, Some(query_served(&name, QUERY)?))))?
+        }
+    };
     let config = Store::combine(&config).unwrap_or(Ok(config))?;
     let keys = EngineKeys::from_settings(&config.hsm, config.timeouts.sign)?;
-    let mut listing = match query_proxy(&target.reload_name(), QUERY) {
-        Ok(Some(answer)) => serde_json::from_str(&answer)?,
-        Ok(None) | Err(_) => from_files(&config, &keys)?,
+    let mut listing = match answer {
+        Some(answer) => serde_json::from_str(&answer)?,
+        None => from_files(&config, &keys)?,
     };
     if listing.has_cluster {
         listing.add_cluster(&config, &keys);

@@ -18,7 +18,7 @@ use crate::commands::{
 use crate::config::{Config, UpstreamUrl};
 use crate::import::{self, ImportError};
 use crate::process::proxy::Proxy;
-use crate::process::reload::{WatchedConfig, request_reload};
+use crate::process::reload::{WatchedConfig, admin_address, request_reload};
 use crate::process::upgrade::Inherited;
 use crate::signing::engine_keys::EngineKeys;
 
@@ -78,26 +78,27 @@ enum Command {
     Ready(Service),
     /// List each site's certificate, with its issuer, its expiry and its next renewal.
     ///
-    /// Exits with 64 if the configuration is invalid, and with 1 if a certificate can't be read.
+    /// Exits with 1 if a certificate can't be read, or the running proxy serves another
+    /// configuration than the one on disk. Exits with 64 if that is invalid and no proxy runs.
     Certificates(certificates::Options),
     /// Show the site, the routes, the checks and the destination of a request.
     ///
     /// Reads the configuration and the files that it names, and sends no request. While the running
     /// proxy serves an earlier version of either, it gives the answer. Assumes that the request
-    /// passes rate limits and forward-auth. Exits with 64 if the configuration is invalid, and with
-    /// 0 whatever the answer is.
+    /// passes rate limits and forward-auth. Exits with 64 if the configuration is invalid and no
+    /// proxy runs, and with 0 whatever the answer is.
     #[command(after_help = "Example:
   hsm-proxy explain https://www.example.org/admin/users --client 192.0.2.7")]
     Explain(explain::Options),
     /// Have the running proxy order a new ACME certificate now, and wait for the outcome.
     ///
-    /// The current certificate is served meanwhile. Exits with 64 if the configuration is invalid,
-    /// and with 1 unless every site has a new certificate.
+    /// The current certificate is served meanwhile. Exits with 64 if the configuration is invalid
+    /// and no proxy runs, and with 1 unless every site has a new certificate.
     Renew(renew::Options),
     /// Let the proxy serve a replacement certificate that it expects clients to refuse.
     ///
     /// Applies for 24 hours, to all sites with the same change. Exits with 64 if the configuration
-    /// is invalid, and with 1 if the proxy has refused no such change.
+    /// is invalid and no proxy runs, and with 1 if the proxy has refused no such change.
     Accept(accept::Options),
     /// Show or restrict the ACME account, or revoke a certificate.
     ///
@@ -436,7 +437,12 @@ fn run_reload(service: &Service) -> ExitCode {
 
 fn run_ready(service: &Service) -> Result<ExitCode, Box<dyn std::error::Error>> {
     let mut target = service.enter()?;
-    let admin = target.read()?.0.proxy.admin_listen.ok_or_else(|| {
+    // The file may be invalid, or have an address that applies only after a restart.
+    let admin = match admin_address(&target.reload_name()) {
+        Some(admin) => Some(admin),
+        None => target.read()?.0.proxy.admin_listen,
+    };
+    let admin = admin.ok_or_else(|| {
         format!("set proxy.admin-listen in {}, and restart the proxy", target.file().display())
     })?;
     admin_client::get(admin, "/readyz")

@@ -30,7 +30,7 @@ use crate::http::headers::{ForgeryFilter, LoadBalancers};
 use crate::http::variables::RequestInfo;
 use crate::peers::client_identity::ClientIdentity;
 use crate::peers::connection::ClientConnection;
-use crate::process::reload::{Served, query_proxy};
+use crate::process::reload::{Served, query_proxy, query_served};
 use crate::sites::build::SiteBuilder;
 use crate::sites::passthrough::Passthroughs;
 use crate::sites::policy::TlsPolicy;
@@ -116,12 +116,6 @@ enum UsageError {
 /// Prints the explanation. An error is a usage error.
 pub(crate) fn run(options: &Options) -> Result<(), Box<dyn std::error::Error>> {
     let mut target = options.service.enter_offline()?;
-    let mut explainer = Explainer::new(target.read()?, &FileLoader::default());
-    if let Some(address) = options.listen
-        && !explainer.listeners(&options.url).any(|other| other == address)
-    {
-        return Err(UsageError::Listener(address).into());
-    }
     let client = options.client.unwrap_or(DEFAULT_CLIENT);
     let headers = options.headers.iter().map(|(name, it)| (name.to_string(), it.as_bytes().into()));
     let query = Query {
@@ -135,7 +129,18 @@ pub(crate) fn run(options: &Options) -> Result<(), Box<dyn std::error::Error>> {
     if options.client.is_none() {
         text = report::line("client", format_args!("{client} (change it with --client)"));
     }
-    let served = query_proxy(&target.reload_name(), &serde_json::to_string(&query)?);
+    let json = serde_json::to_string(&query)?;
+    let mut explainer = match target.read() {
+        Ok(loaded) => Explainer::new(loaded, &FileLoader::default()),
+        Err(error) => {
+            text += &error.ask_proxy(|| query_served(&target.reload_name(), &json))?;
+            // There is nowhere to report a failed write.
+            let _ = write!(std::io::stdout(), "{text}");
+            return Ok(());
+        }
+    };
+    explainer.check_listener(options.listen, &options.url)?;
+    let served = query_proxy(&target.reload_name(), &json);
     if let Err(error) = &served {
         let note = "so this explains the file, which may not be in use";
         text += &report::line("note", format_args!("the proxy did not answer ({error}), {note}"));
@@ -178,7 +183,11 @@ pub(super) fn answer(query: &str, served: Served) -> Option<String> {
         failing.map(|it| (it.site.to_string(), it.problem.to_string())).collect();
     let explainer =
         Explainer { held, without_handshakes, origin: Origin::RunningProxy, ..explainer };
-    explainer.explain_on(query.listen, query.request().ok()?, query.client).ok()
+    let request = query.request().ok()?;
+    if let Err(error) = explainer.check_listener(query.listen, request.uri()) {
+        return Some(report::line("answer", format_args!("none: {error}")));
+    }
+    explainer.explain_on(query.listen, request, query.client).ok()
 }
 
 /// Returns the sites that would start without a file that their handshakes need. Blocks.
@@ -370,6 +379,16 @@ impl Explainer {
                 Origin::RunningProxy => report.add("note", SERVED_NOW),
                 Origin::Files => report.set_answer(UNKNOWN_ANSWER),
             }
+        }
+    }
+
+    /// Checks the address of `--listen`.
+    fn check_listener(&self, listen: Option<SocketAddr>, url: &Uri) -> Result<(), UsageError> {
+        match listen {
+            Some(address) if !self.listeners(url).any(|other| other == address) => {
+                Err(UsageError::Listener(address))
+            }
+            _ => Ok(()),
         }
     }
 

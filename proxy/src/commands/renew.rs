@@ -50,7 +50,7 @@ enum HostError {
 
 /// Renews one site after another, and prints each outcome. An error is a usage error.
 pub(crate) fn run(options: &Options) -> Result<ExitCode, Box<dyn std::error::Error>> {
-    let config = Config::load(&options.service.enter()?.acme_file()?)?;
+    let config = options.service.enter()?.load_for_acme()?;
     let config = Store::combine(&config).unwrap_or(Ok(config))?;
     let mut code = ExitCode::SUCCESS;
     let mut hosts: Vec<_> = options.hosts.iter().map(ToString::to_string).collect();

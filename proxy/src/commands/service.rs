@@ -90,9 +90,10 @@ impl Service {
             return Ok(self.selection.file_target());
         }
         let target = select(&self.selection)?;
+        // The service may still run after its file was deleted.
         if self.selection.config.is_none()
-            && matches!(&target, Target::File(file) if file.exists())
             && rustix::process::geteuid().is_root()
+            && matches!(&target, Target::File(file) if file.exists() || is_other_user(SERVICE_USER))
         {
             become_user(SERVICE_USER)?;
         }

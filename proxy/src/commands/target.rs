@@ -1,5 +1,6 @@
 //! Decides whether a command is for `hsm-proxy dev`, or for the proxy of a configuration file.
 
+use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -7,6 +8,7 @@ use super::DEFAULT_CONFIG;
 use super::dev::{self, DEFAULT_STATE_DIR, DevError, Instance};
 use crate::config::{Config, ConfigError, Places};
 use crate::process::SwitchUserError;
+use crate::process::reload::served_config;
 
 /// The options that select a proxy.
 #[derive(Debug, clap::Args)]
@@ -51,6 +53,30 @@ pub(super) enum TargetError {
     Dev(#[from] DevError),
     #[error(transparent)]
     User(#[from] SwitchUserError),
+}
+
+impl TargetError {
+    /// If this is about an invalid or missing configuration, returns the running proxy's answer
+    /// that `ask` gets, and prints this error as a warning.
+    ///
+    /// # Errors
+    ///
+    /// This one, if it has another cause or no proxy answers.
+    pub(super) fn ask_proxy<T>(self, ask: impl FnOnce() -> Option<T>) -> Result<T, Self> {
+        let (Self::Config(cause) | Self::NoDefault(cause) | Self::Dev(DevError::Config(cause))) =
+            &self
+        else {
+            return Err(self);
+        };
+        let Some(answer) = ask() else { return Err(self) };
+        // There is nowhere to report a failed write.
+        let _ = writeln!(
+            std::io::stderr(),
+            "warning: using the running proxy's configuration, because the one on disk is \
+             invalid: {cause}"
+        );
+        Ok(answer)
+    }
 }
 
 impl Selection {
@@ -103,6 +129,22 @@ impl Target {
         match self {
             Self::File(file) => Ok(file),
             Self::Dev(_) => Err(TargetError::NoAcme),
+        }
+    }
+
+    /// Loads the configuration for a command about ACME sites. While the file is invalid, it is
+    /// that of the running proxy.
+    pub(super) fn load_for_acme(self) -> Result<Config, TargetError> {
+        let file = self.acme_file()?;
+        Config::load(&file)
+            .or_else(|error| TargetError::Config(error).ask_proxy(|| served_config(&file)))
+    }
+
+    /// Returns a configuration with the engines of the running proxy, without reading the file.
+    pub(super) fn load_served(&self) -> Option<Config> {
+        match self {
+            Self::File(file) => served_config(file),
+            Self::Dev(instance) => instance.without_file().ok(),
         }
     }
 

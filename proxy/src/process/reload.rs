@@ -22,7 +22,10 @@ use crate::quic::Port;
 use crate::upstream::EndpointMap;
 use crate::worker::{CloseSignal, WorkerCommand, listener};
 
-pub(crate) use query::{Served, query_proxy, rehearse_reload, serves_certificate};
+pub(crate) use query::{
+    Served, admin_address, query_proxy, query_served, rehearse_reload, served_config,
+    serves_certificate,
+};
 pub(crate) use request::request_reload;
 pub(crate) use trigger::{RetryTimer, WatchedConfig, watch_config};
 

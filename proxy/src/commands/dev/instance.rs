@@ -158,6 +158,14 @@ impl Instance {
         Ok(Loaded { config, places, replaced, certificates })
     }
 
+    /// Returns the settings that don't come from the user's file, such as the engines.
+    pub(crate) fn without_file(&self) -> Result<Config, DevError> {
+        let Record { replicas, listeners, .. } = &self.record;
+        let mut config = Config::default();
+        overrides::process(&mut config, &self.state, *replicas, listeners.admin)?;
+        Ok(config)
+    }
+
     /// Returns the configuration for a start without `--config`.
     fn localhost_only(&self) -> Result<Config, DevError> {
         let mut config = Config::default();

@@ -165,6 +165,30 @@ fn public_key(certificate: &str, directory: &Path) -> String {
 
 #[test]
 #[ignore = "needs pebble"]
+fn renew_works_while_the_configuration_on_disk_is_invalid() {
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let mut proxy = ProxyProcess::new(directory.path());
+    let options = AuthorityOptions { bad_nonces: 0, ..proxy.options() };
+    let mut authority = Authority::prepare(AuthorityTools::find(), directory.path(), options);
+    authority.start();
+    proxy.configure(&stack, "respond:200", &authority.settings());
+    proxy.start();
+    proxy.await_served(&authority.root());
+    let first = proxy.certificate();
+
+    let file = directory.path().join("proxy.toml");
+    std::fs::write(&file, "[[site").unwrap();
+    assert!(proxy.command(&["renew", HOST]).success().contains("renewed until"));
+    assert_ne!(proxy.certificate(), first);
+    std::fs::remove_file(&file).unwrap();
+    assert!(proxy.command(&["renew", "--all", "--dry-run"]).success().contains("succeeded"));
+    let accept = proxy.command(&["accept", "0123456789abcdef"]);
+    assert!(accept.code == Some(1) && accept.stderr.contains("refused no change"), "{accept:?}");
+}
+
+#[test]
+#[ignore = "needs pebble"]
 fn tls_alpn_issues_and_renews_a_certificate_with_a_new_key_while_serving() {
     let tools = AuthorityTools::find();
     let stack = Stack::start();

@@ -169,6 +169,9 @@ fn a_production_file_is_served_locally_and_reloaded() {
     fs::write(project.join("proxy.toml"), "mistake").unwrap();
     assert_has(&dev.command("reload").stderr, "proxy.toml:1");
     assert_has(&dev.curl("https://new.test/"), "added");
+    dev.command("ready").success();
+    assert_has(&dev.command("explain https://shop.test/admin").success(), "answer  401");
+    assert_has(&dev.command("certificates").stdout, "new.test");
 
     assert!(production.accept().is_err(), "production was contacted");
     let mut files: Vec<_> = project.read_dir().unwrap().map(|it| it.unwrap().file_name()).collect();

@@ -4,6 +4,7 @@ mod deleted_files;
 mod generated;
 mod growth;
 mod guarded_sites;
+mod invalid_file;
 mod unusable_files;
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
