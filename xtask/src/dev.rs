@@ -21,8 +21,8 @@ pub(crate) struct Dev {
     /// Serve the sites of this configuration file, with local engines, listeners and certificates.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["to", "machines"])]
     config: Option<String>,
-    /// Forward requests to this server, like http://127.0.0.1:3000, instead of serving a built-in
-    /// page.
+    /// Forward requests to this server, like :3000, localhost:3000 or a URL, instead of serving a
+    /// built-in page.
     #[arg(long, value_name = "URL")]
     to: Option<String>,
     /// Address and port to serve on.

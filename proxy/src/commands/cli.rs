@@ -4,6 +4,7 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::str::FromStr;
 use std::sync::Arc;
 
 use clap::{Parser, Subcommand};
@@ -39,14 +40,14 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a local demo, with engines, cluster, users, keys, certificates and proxy in one
+    /// Serve local HTTPS, with engines, cluster, users, keys, certificates and proxy in one
     /// directory.
     ///
     /// The first run creates them and later runs reuse them. Everything stops when this process
     /// exits. While it runs, check, explain, ready, reload and drill work in the same directory.
     /// See docs/dev.md.
     #[command(after_help = "Examples:
-  hsm-proxy dev --to http://127.0.0.1:3000
+  hsm-proxy dev --to :3000
   hsm-proxy dev --config hsm-proxy.toml")]
     Dev(Dev),
     /// Serve until SIGTERM or SIGINT.
@@ -225,9 +226,9 @@ struct Dev {
     /// certificates and log files are replaced with local ones; its upstreams are not.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["to", "keep_header_case"])]
     config: Option<PathBuf>,
-    /// Upstream, as http://host:port. By default, the proxy serves a page that shows which engine
-    /// signed the handshake.
-    #[arg(long, value_name = "URL")]
+    /// Upstream, as :3000, localhost:3000 or a URL. By default, the proxy serves a page that shows
+    /// which engine signed the handshake.
+    #[arg(long, value_name = "URL", value_parser = upstream)]
     to: Option<UpstreamUrl>,
     /// Address to listen on; port 0 selects a free port.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8443", value_parser = address)]
@@ -246,6 +247,18 @@ struct Dev {
     /// Preserve the case of header names, for a server or client that depends on it.
     #[arg(long, requires = "to")]
     keep_header_case: bool,
+}
+
+/// Parses a URL, or the short forms `host:port` and `:port`, which use HTTP.
+fn upstream(text: &str) -> Result<UpstreamUrl, <UpstreamUrl as FromStr>::Err> {
+    let is_port = |port: &str| !port.is_empty() && port.bytes().all(|it| it.is_ascii_digit());
+    match text.rsplit_once(':') {
+        Some(("", port)) if is_port(port) => format!("http://localhost:{port}").parse(),
+        Some((host, port)) if is_port(port) && !host.contains('/') => {
+            format!("http://{text}").parse()
+        }
+        _ => text.parse(),
+    }
 }
 
 fn address(text: &str) -> Result<SocketAddr, InvalidAddress> {
@@ -506,6 +519,22 @@ mod tests {
             let words = ["hsm-proxy"].into_iter().chain(line.split(' '));
             let text = tips::with_tip(Arguments::try_parse_from(words).unwrap_err()).to_string();
             assert!(text.lines().any(|it| it.contains("tip:") && it.contains(expected)), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_upstream_may_omit_its_scheme_and_its_host() {
+        for (text, expected) in [
+            (":3000", "http://localhost:3000"),
+            ("localhost:3000", "http://localhost:3000"),
+            ("[::1]:3000", "http://[::1]:3000"),
+            ("h2c://app:3000", "h2c://app:3000"),
+            ("unix:/run/app:1", "unix:/run/app:1"),
+        ] {
+            assert_eq!(upstream(text).unwrap(), expected.parse().unwrap(), "{text}");
+        }
+        for bad in ["", ":", "3000", ":0", ":65536", "localhost:", "app:3000/a", "ann@app:3000"] {
+            assert!(upstream(bad).is_err(), "{bad}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! `hsm-proxy dev`: a complete installation in one directory, for demos and tests.
+//! `hsm-proxy dev`: a complete installation in one directory, for development and tests.
 //!
 //! The first run creates a cluster, its users, a CA and a key for `localhost`, all inside the
 //! engines. Later runs reuse them. The engines are child processes and exit when this process does,

@@ -180,6 +180,18 @@ fn a_production_file_is_served_locally_and_reloaded() {
 }
 
 #[test]
+fn an_application_is_named_by_its_port_or_by_its_host_and_port() {
+    let project = tempfile::tempdir().unwrap();
+    let application = Upstream::with_page("the shop");
+    let url = application.url();
+    let (_, port) = url.rsplit_once(':').unwrap();
+    for host in ["", "localhost"] {
+        let dev = Dev::start(project.path(), &format!("--listen 127.0.0.1:0 --to {host}:{port}"));
+        assert_eq!(dev.try_it(), "the shop");
+    }
+}
+
+#[test]
 fn the_first_failed_handshake_of_each_kind_is_explained() {
     let project = tempfile::tempdir().unwrap();
     let dev = Dev::start(project.path(), "--listen 127.0.0.1:0");
