@@ -36,6 +36,41 @@ fn redis_mosquitto_and_slapd_work_by_their_recipes() {
 }
 
 #[test]
+fn each_recipe_refuses_a_client_outside_its_network() {
+    let testbed = Testbed::start();
+    let directory = tempfile::tempdir().unwrap();
+    let headings = ["Redis", "MQTT", "LDAP", "PostgreSQL", "A primary with replicas"];
+    assert_eq!(read_page("streams.md").matches("[[stream]]").count(), headings.len());
+    let server = listen();
+    let to = format!("tcp://{}", server.local_addr().unwrap());
+    let addresses = address::free::<5>();
+    let mut tables = String::new();
+    for (heading, address) in headings.into_iter().zip(addresses) {
+        let mut recipe: Table = recipe(&testbed, heading, address, &to).parse().unwrap();
+        // Its servers are not on this machine.
+        recipe.remove("upstream");
+        tables += &recipe.to_string();
+    }
+    let _proxy = start_proxy(&testbed, directory.path(), &tables);
+    for (heading, address) in headings.into_iter().zip(addresses) {
+        let handshake = |source: &str| {
+            let mut client = Command::new(tool::require("openssl"));
+            client.args(["s_client", "-noservername", "-bind", source]);
+            client.args(["-connect", &address.to_string()]).stdin(Stdio::null());
+            if matches!(heading, "PostgreSQL" | "A primary with replicas") {
+                client.args(["-alpn", "postgresql"]);
+            }
+            run(&mut client)
+        };
+        let outsider = handshake("127.0.0.2:0");
+        assert!(outsider.stderr.contains("access denied"), "{heading}: {outsider:?}");
+        assert!(server.accept().is_err(), "{heading}");
+        handshake("127.0.0.1:0");
+        accept(&server);
+    }
+}
+
+#[test]
 fn check_reports_a_server_that_requires_a_client_certificate_and_a_closed_health_port() {
     let testbed = Testbed::start();
     let directory = tempfile::tempdir().unwrap();
@@ -144,11 +179,12 @@ fn finds_an_entry(ca: &Path, directory: &Path, [listen, to]: [SocketAddr; 2]) {
 }
 
 /// Returns the stream below a heading of the manual, with this address, upstream and certificate.
+/// 127.0.0.1 takes the place of the clients' network.
 fn recipe(testbed: &Testbed, heading: &str, listen: SocketAddr, to: &str) -> String {
     let page = read_page("streams.md");
     let (_, section) = page.split_once(&format!("# {heading}\n")).unwrap();
     let block = section.split("```").nth(1).unwrap().strip_prefix("toml").unwrap();
-    let mut tables: Table = block.parse().unwrap();
+    let mut tables: Table = block.replace("203.0.113.0/24", "127.0.0.1").parse().unwrap();
     let stream = &mut tables["stream"][0];
     stream["listen"] = vec![listen.to_string()].into();
     stream["cert"] = testbed.certificate.to_str().unwrap().into();

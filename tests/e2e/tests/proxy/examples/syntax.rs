@@ -56,6 +56,25 @@ fn complete_configurations_listen_on_port_443_and_get_no_warning() {
     assert!(count > 10, "{count} configurations");
 }
 
+#[test]
+fn no_stream_of_the_manual_is_open_to_everybody() {
+    let page = "samples/hsm-proxy-complete.toml";
+    let sample = Example { page: page.to_owned(), text: read_page(page) };
+    let mut count = 0;
+    for Example { page, text } in Example::all().into_iter().chain([sample]) {
+        if !text.contains("[[stream]]") {
+            continue;
+        }
+        let config: Table = text.parse().unwrap();
+        for stream in config["stream"].as_array().unwrap() {
+            let requires_certificate = stream.get("client-auth") == Some(&"require".into());
+            assert!(stream.get("allow").is_some() || requires_certificate, "{page}: {stream}");
+            count += 1;
+        }
+    }
+    assert!(count > 5, "{count} streams");
+}
+
 fn assert_accepted(readers: &[Reader]) {
     let directory = tempfile::tempdir().unwrap();
     let examples = Example::all();
