@@ -126,7 +126,9 @@ services:
       test: [CMD, hsm-proxy, ready, --config, /etc/hsm/site/proxy.toml]
     extra_hosts: ["host.docker.internal:host-gateway"]
     user: "990:990"
-    ports: ["443:8443", "80:8080"]
+    # Without 0.0.0.0, Docker also relays IPv6 clients, who then appear as its private address.
+    # See docs/docker.md for IPv6.
+    ports: ["0.0.0.0:443:8443", "0.0.0.0:80:8080"]
     stop_grace_period: 45s      # longer than timeouts.drain
     restart: unless-stopped
     depends_on:

@@ -88,6 +88,10 @@ fn up_serves_a_site_that_survives_restarts() {
     let certificate = docker.await_page("localhost");
     let redirect = docker.run("curl -sS -o /dev/null -w '%{redirect_url}' http://localhost/a");
     assert_eq!(redirect, "https://localhost/a");
+    // An IPv6 client would appear as the network's gateway. 7 is curl's failure to connect.
+    for port in [80, 443] {
+        assert_eq!(docker.try_run(&format!("curl -g 'http://[::1]:{port}/'")).code, Some(7));
+    }
     assert_eq!(docker.run(printed("Unseal secret:")).trim().len(), 44);
     let mut inventory = KeyInventory::default();
     inventory.add_files(|script| docker.run(script), "~/data/volumes");
