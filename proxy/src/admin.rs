@@ -9,6 +9,7 @@ pub(crate) mod status;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::rc::Rc;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use percent_encoding::percent_decode_str;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
@@ -31,7 +33,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::admin::engine_status::{EngineStatus, StatusCollector};
 use crate::admin::findings::Findings;
-use crate::admin::status::{PAGE, Status, page};
+use crate::admin::status::{PAGE, Status, page, routes};
 use crate::boxed::spawn_local;
 use crate::certs;
 use crate::certs::health::{Health, SiteProblem};
@@ -207,15 +209,22 @@ async fn handle_request(
             respond(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", page.into_text())
         }
         "/" | "/status" => page(),
-        "/status.json" => respond(
-            StatusCode::OK,
-            "application/json",
-            status.json(shutdown, since(request.uri())).await,
-        ),
+        "/status.json" => {
+            // The time of the last sample that the page already has.
+            let since = parameter(request.uri(), "since").unwrap_or(0);
+            respond(StatusCode::OK, "application/json", status.json(shutdown, since).await)
+        }
+        "/routes.json" => {
+            let search: String = parameter(request.uri(), "search").unwrap_or_default();
+            let offset = parameter(request.uri(), "offset").unwrap_or(0);
+            let generation = Arc::clone(&sources.generation.borrow());
+            respond(StatusCode::OK, "application/json", routes::json(&generation, &search, offset))
+        }
         _ => respond(
             StatusCode::NOT_FOUND,
             TEXT,
-            "/ (the status page), /status.json, /healthz, /readyz or /metrics\n".to_owned(),
+            "/ (the status page), /status.json, /routes.json, /healthz, /readyz or /metrics\n"
+                .to_owned(),
         ),
     }
 }
@@ -258,14 +267,12 @@ fn page() -> Response<Full<Bytes>> {
     response
 }
 
-/// Returns the `since` query parameter, the time of the last sample that the page already has.
-/// Defaults to 0, which requests all samples.
-fn since(uri: &Uri) -> u64 {
-    let parameters = uri.query().unwrap_or_default().split('&');
-    parameters
-        .filter_map(|parameter| parameter.strip_prefix("since=")?.parse().ok())
-        .next()
-        .unwrap_or(0)
+/// Returns the first valid value of a query parameter.
+fn parameter<T: FromStr>(uri: &Uri, name: &str) -> Option<T> {
+    uri.query()?.split('&').find_map(|parameter| {
+        let value = parameter.strip_prefix(name)?.strip_prefix('=')?.replace('+', " ");
+        percent_decode_str(&value).decode_utf8_lossy().parse().ok()
+    })
 }
 
 /// Returns the body of `/readyz`. `failure` is the reason why the proxy is not ready.

@@ -5,6 +5,7 @@ mod certificates;
 mod inventory;
 mod probe;
 mod reload;
+pub(crate) mod route_list;
 mod shared_resources;
 mod start_error;
 
@@ -39,6 +40,7 @@ use crate::sites::Sites;
 use crate::spool::SpoolUsage;
 use crate::tls::Tls;
 use crate::upstream::ServerGroups;
+use route_list::ListedSite;
 
 /// One loaded configuration. Each handshake and each request uses the generation that was current
 /// when it began.
@@ -47,6 +49,8 @@ pub(crate) struct Generation {
     pub(crate) number: u64,
     pub(crate) tls: Arc<Tls>,
     pub(crate) sites: Arc<Sites>,
+    /// The sites and routes for the status page.
+    pub(crate) route_list: Vec<ListedSite>,
     /// Whether no site has certificates.
     pub(crate) has_only_plain_sites: bool,
     pub(crate) needs_engines: bool,

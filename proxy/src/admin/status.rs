@@ -1,4 +1,5 @@
-//! The status page: `/` serves a self-contained HTML page, and `/status.json` its data.
+//! The status page: `/` serves a self-contained HTML page, and `/status.json` and `/routes.json`
+//! its data.
 //!
 //! The proxy keeps one sample per second for the last [`WINDOW`], so a page opened after an
 //! incident still shows it.
@@ -6,6 +7,7 @@
 mod history;
 pub(crate) mod page;
 mod report;
+pub(super) mod routes;
 mod sampler;
 
 use std::cell::RefCell;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use time::OffsetDateTime;
 
 use super::certificates::{CertificateLoader, host_entries};
-use super::{Generation, StartError};
+use super::{Generation, StartError, route_list};
 use crate::access::{PasswordFiles, PasswordLoader, address_warnings};
 use crate::acme::AcmePlan;
 use crate::certs::files::LoadedCertificate;
@@ -191,6 +191,7 @@ impl SharedResources {
         let generation = Generation {
             number: previous.map_or(1, |previous| previous.number + 1),
             tls: Arc::new(tls),
+            route_list: route_list::list(config, &sites),
             sites,
             has_only_plain_sites: config.has_only_plain_sites(),
             needs_engines: config.needs_engines(),

@@ -1,5 +1,7 @@
 //! The status page and its JSON.
 
+mod routes;
+
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -41,13 +43,14 @@ fn wait_for(proxy: &TestProxy, field: &str, count: u64) -> Value {
 }
 
 /// Returns the names of the fields in the manual's tables.
-fn documented() -> BTreeSet<String> {
+fn documented(heading: &str) -> BTreeSet<String> {
     let manual =
         std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/monitoring.md"))
             .unwrap();
-    let (_, section) = manual.split_once("## /status.json").unwrap();
+    let (_, section) = manual.split_once(heading).unwrap();
     let names = section
         .lines()
+        .take_while(|line| !line.starts_with("## "))
         .filter(|line| line.starts_with("| `"))
         .filter_map(|line| line.split('|').nth(1));
     names.flat_map(|names| names.split('`').skip(1).step_by(2)).map(str::to_owned).collect()
@@ -110,7 +113,7 @@ fn report_has_state_and_history_and_every_field_is_documented() {
     for field in report["fields"].as_array().unwrap() {
         names.insert(field.as_str().unwrap().to_owned());
     }
-    let missing: Vec<_> = names.difference(&documented()).cloned().collect();
+    let missing: Vec<_> = names.difference(&documented("## /status.json")).cloned().collect();
     assert!(missing.is_empty(), "{missing:?} are not in the manual");
 }
 
@@ -177,7 +180,7 @@ fn host_check_prevents_dns_rebinding() {
         ("other.proxy.internal", 421),
         ("a@b@c", 421),
     ] {
-        for path in ["/", "/status.json", "/metrics"] {
+        for path in ["/", "/status.json", "/routes.json", "/metrics"] {
             let response = proxy.admin_with_host(host, path);
             assert!(
                 response.starts_with(&format!("HTTP/1.1 {status}")),

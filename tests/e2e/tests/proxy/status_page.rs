@@ -4,10 +4,11 @@
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use hsm_e2e::{Browser, Stack, run, tool, wait};
+use hsm_e2e::{Browser, Stack, StackOptions, binary, run, tool, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -196,6 +197,12 @@ fn a_browser_shows_engines_that_do_not_answer() {
     assert!(headline.starts_with("No engine can sign"), "{headline}");
 }
 
+/// Returns the head and the body of a response without a content security policy.
+fn html(body: &str) -> (String, String) {
+    let head = "HTTP/1.1 200 OK\r\nContent-Type: text/html; charset=utf-8\r\nConnection: close";
+    (format!("{head}\r\nContent-Length: {}", body.len()), body.to_owned())
+}
+
 /// Starts a fake admin listener that serves a real proxy's page, and the report only once.
 fn serve_fake(page: (String, String), report: String) -> String {
     serve_fake_pages(vec![("GET /", page)], report)
@@ -302,15 +309,113 @@ fn the_page_fits_a_phone_screen() {
     // is removed.
     let frame = "<!doctype html><body><iframe id=frame width=360 height=1300 frameborder=0 \
                  src=/framed></iframe><script>\
-                 setTimeout(() => { document.body.dataset.width = \
-                 document.getElementById('frame').contentDocument.documentElement.scrollWidth; }, \
+                 setTimeout(() => { const page = document.getElementById('frame').contentDocument; \
+                 document.body.dataset.width = page.documentElement.scrollWidth; \
+                 document.body.dataset.rows = page.getElementById('routes').rows.length; }, \
                  3000);</script></body>";
-    let html = |body: &str| {
-        let length = body.len();
-        let head = "HTTP/1.1 200 OK\r\nContent-Type: text/html; charset=utf-8\r\nConnection: close";
-        (format!("{head}\r\nContent-Length: {length}"), body.to_owned())
-    };
-    let pages = vec![("GET / ", html(frame)), ("GET /framed", html(&page))];
+    let mut routes: Value = serde_json::from_str(&get(&real, "/routes.json").1).unwrap();
+    routes["count"] = 50_000.into();
+    routes["sites"][0]["name"] = long.clone().into();
+    routes["sites"][0]["routes"] = serde_json::json!([
+        { "path": long, "conditions": [long], "to": long, "restrictions": [long], "lifts": [long] },
+    ]);
+    let pages = vec![
+        ("GET / ", html(frame)),
+        ("GET /framed", html(&page)),
+        ("GET /routes.json", html(&routes.to_string())),
+    ];
     let document = browser.document(DESKTOP, &serve_fake_pages(pages, report.to_string()));
-    assert!(document.contains("data-width=\"360\""), "{document}");
+    assert!(document.contains("data-width=\"360\" data-rows=\"2\""), "{document}");
+}
+
+/// Starts `dev` with a site that has these routes.
+fn start_with_routes(directory: &Path, routes: &[String]) -> Stack {
+    let mut text = "[[site]]\nhost = 'localhost'\nto = 'respond:200'\n".to_owned();
+    for keys in routes {
+        text += &format!("[[route]]\nsite = 'localhost'\n{keys}\n");
+    }
+    std::fs::write(directory.join("routes.toml"), text).unwrap();
+    let mut command = Command::new("sh");
+    command.args(["-c", r#"exec "$0" "$@" --config routes.toml"#]).arg(binary("hsm-proxy"));
+    command.current_dir(directory);
+    Stack::start_with_command(command, StackOptions::default())
+}
+
+#[test]
+#[ignore = "needs chromium"]
+fn the_page_lists_routes_as_text_and_without_secrets() {
+    let directory = tempfile::tempdir().unwrap();
+    let routes = [
+        "path = '/<img src=x onerror=alert(1)>'\nto = 'redirect:/new?key=SECRET'",
+        "pattern = '^/</script><b>x</b>$'\nstall = '5s'\nmatch-query = ['<i>: SECRET']",
+        "path = '/admin'\nallow = ['10.0.0.0/8']\nadd-request-headers = ['X-Key: SECRET']",
+        "path = '/admin/health'\ndeny = []",
+    ];
+    let stack = start_with_routes(directory.path(), &routes.map(str::to_owned));
+    let browser = Browser::find();
+    let document = wait::until("the routes are shown", Duration::from_secs(120), || {
+        Some(browser.document(PHONE, &status_url(&stack))).filter(|it| it.contains("→ redirect"))
+    });
+    let (_, table) = document.split_once("<tbody id=\"routes\">").unwrap();
+    let (table, _) = table.split_once("</tbody>").unwrap();
+    let texts = table.split('<').filter_map(|part| Some(part.split_once('>')?.1));
+    let texts: Vec<_> = texts.filter(|text| !text.is_empty()).collect();
+    let expected: [&[&str]; 5] = [
+        &["localhost", "→ respond:200", "open: no allow list or login"],
+        &["/&lt;img src=x onerror=alert(1)&gt;", "→ redirect:/new…", "no restriction of its own"],
+        &["/admin", "no destination of its own", "allow 10.0.0.0/8"],
+        &["/admin/health", "no destination of its own", "▲ deny []"],
+        &[
+            "~ ^/&lt;/script&gt;&lt;b&gt;x&lt;/b&gt;$",
+            "match-query &lt;i&gt;",
+            "only adjusts settings",
+        ],
+    ];
+    assert_eq!(texts, expected.concat());
+    assert!(!document.contains("SECRET"), "{document}");
+}
+
+#[test]
+#[ignore = "needs chromium"]
+fn the_page_turns_and_searches_the_routes_and_loads_them_again_only_after_a_reload() {
+    let directory = tempfile::tempdir().unwrap();
+    let routes: Vec<_> = (0..60).map(|n| format!("path = '/{n:02}'\nto = 'respond:204'")).collect();
+    let stack = start_with_routes(directory.path(), &routes);
+    let real = status_url(&stack);
+    let mut responses = serde_json::Map::new();
+    for query in ["search=&offset=0", "search=&offset=50", "search=%2F07&offset=0"] {
+        let path = format!("/routes.json?{query}");
+        responses.insert(path.clone(), serde_json::from_str(&get(&real, &path).1).unwrap());
+    }
+    // The page gets the proxy's responses from this script, which acts between its polls.
+    let script = format!(
+        "<script>const responses = {}, report = {};{}</script><script>",
+        Value::Object(responses),
+        report(&real),
+        r#"
+        const byId = (id) => document.getElementById(id), seen = [];
+        let loads = 0;
+        window.fetch = async (url) => {
+          if (url in responses) loads += 1;
+          return { ok: true, json: async () => structuredClone(responses[url] ?? report) };
+        };
+        const steps = [
+          [1200, () => byId("next-routes").click()],
+          [1400, () => {
+            byId("route-search").value = "/07";
+            byId("route-search").dispatchEvent(new Event("input"));
+          }],
+          [2500, () => { report.generation += 1; }],
+          [3500, () => { document.body.dataset.seen = seen.join("; "); }],
+        ];
+        for (const [at, act] of steps) setTimeout(() => {
+          const last = byId("routes").lastChild.firstChild.textContent;
+          seen.push(`${loads} ${last} ${byId("route-count").textContent}`.trim());
+          act();
+        }, at);"#
+    );
+    let page = get(&real, "/").1.replace("<script>", &script);
+    let document = Browser::find().document(DESKTOP, &serve_fake(html(&page), String::new()));
+    let expected = "1 /48 Rows 1 to 50 of 61; 2 /59 Rows 51 to 61 of 61; 3 /07; 4 /07";
+    assert!(document.contains(&format!("data-seen=\"{expected}\"")), "{document}");
 }
