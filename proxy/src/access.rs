@@ -17,23 +17,23 @@ use std::sync::Arc;
 
 use http::{HeaderMap, Uri};
 
-use addresses::Addresses;
-pub(crate) use addresses::address_warnings;
+pub(crate) use addresses::{Addresses, address_warnings};
 use credentials::Credentials;
 use password_file::PasswordFile;
 pub(crate) use password_file::{PasswordFiles, PasswordLoader};
 
-use crate::config::{CopiedHeader, Network, Realm, SiteSettings, Template};
+use crate::config::{CopiedHeader, Network, Realm, Restriction, SiteSettings, Template};
 use crate::file_loader::{Effect, FileLoader};
 use crate::http::respond::ForwardError;
 use crate::upstream::{ServerGroup, ServerGroups};
 
 /// The checks of a site or route. A request must pass all of them.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct AccessControl {
-    pub(crate) addresses: Option<Addresses>,
+    /// The lists of each table, the outermost first.
+    pub(crate) addresses: Vec<Addresses>,
     /// The networks that skip the other two checks.
-    exempt: Vec<Network>,
+    pub(crate) exempt: Vec<Network>,
     pub(crate) basic_auth: Option<BasicAuth>,
     pub(crate) forward_auth: Option<ForwardAuth>,
     /// Whether it checks an address that may be a load balancer's. Then it admits nobody.
@@ -41,6 +41,7 @@ pub(crate) struct AccessControl {
 }
 
 /// HTTP Basic authentication (RFC 7617).
+#[derive(Clone)]
 pub(crate) struct BasicAuth {
     /// `None` if the file can't be read. Then all requests are refused.
     pub(crate) file: Option<Arc<PasswordFile>>,
@@ -48,6 +49,7 @@ pub(crate) struct BasicAuth {
 }
 
 /// A service that is asked about each request.
+#[derive(Clone)]
 pub(crate) struct ForwardAuth {
     pub(crate) servers: Arc<ServerGroup>,
     pub(crate) target: Uri,
@@ -90,24 +92,67 @@ impl AccessControl {
             copied_headers: settings.forward_auth_headers.clone(),
             redirect: settings.forward_auth_redirect.clone(),
         });
-        let addresses = rules.addresses.map(|filter| Addresses::load(filter, files, &refuse));
+        let load = |filter| Addresses::load(filter, files, &refuse);
+        let addresses: Vec<_> = rules.addresses.into_iter().map(load).collect();
         let exempt = rules.exempt;
-        let has_checks = addresses.is_some() || basic_auth.is_some() || forward_auth.is_some();
+        let has_checks = !addresses.is_empty() || basic_auth.is_some() || forward_auth.is_some();
         has_checks.then(|| {
             Box::new(Self { addresses, exempt, basic_auth, forward_auth, lacks_address: false })
         })
     }
 
+    /// Returns the check of one kind, if there is one.
+    pub(crate) fn only(&self, kind: Restriction) -> Option<Self> {
+        let of_addresses = |addresses: Vec<_>| {
+            let lacks_address = self.lacks_address;
+            (!addresses.is_empty()).then(|| Self { addresses, lacks_address, ..Self::default() })
+        };
+        let lists = self.addresses.iter();
+        let login = Self { exempt: self.exempt.clone(), ..Self::default() };
+        match kind {
+            Restriction::Allow => {
+                of_addresses(lists.filter(|it| it.filter().has_allow_list()).cloned().collect())
+            }
+            Restriction::Deny => of_addresses(lists.filter_map(Addresses::deny_list).collect()),
+            Restriction::Password => {
+                Some(Self { basic_auth: Some(self.basic_auth.clone()?), ..login })
+            }
+            Restriction::Service => {
+                Some(Self { forward_auth: Some(self.forward_auth.clone()?), ..login })
+            }
+            Restriction::RateLimits | Restriction::Tls => None,
+        }
+    }
+
+    /// Replaces the keys that only configure a login by those of the settings for its kind.
+    pub(crate) fn configure_logins(&mut self, settings_for: impl Fn(Restriction) -> SiteSettings) {
+        if let Some(basic_auth) = &mut self.basic_auth {
+            let settings = settings_for(Restriction::Password);
+            basic_auth.realm = settings.basic_auth_realm.unwrap_or_default();
+        }
+        if let Some(service) = &mut self.forward_auth {
+            let settings = settings_for(Restriction::Service);
+            service.copied_headers = settings.forward_auth_headers;
+            service.redirect = settings.forward_auth_redirect;
+        }
+    }
+
+    /// Requires a login from the clients that are not in one of these networks.
+    pub(crate) fn narrow_exemption(&mut self, networks: &[Network]) {
+        let common = |own: Network| networks.iter().filter_map(move |it| it.intersection(&own));
+        self.exempt = self.exempt.iter().copied().flat_map(common).collect();
+    }
+
     /// Whether the verdict depends on the client's address.
     pub(crate) fn uses_addresses(&self) -> bool {
-        self.addresses.is_some() || !self.exempt.is_empty()
+        !self.addresses.is_empty() || !self.exempt.is_empty()
     }
 
     /// Makes sure that no client is admitted by its address, because some load balancers are not
     /// known. Their own addresses may be in an internal network, and are in no deny list.
     pub(crate) fn distrust_addresses(&mut self) {
         self.exempt.clear();
-        self.lacks_address = self.addresses.is_some();
+        self.lacks_address = !self.addresses.is_empty();
     }
 
     /// Returns the checks of a route that is selected by addresses that can't be trusted.
@@ -117,7 +162,7 @@ impl AccessControl {
 
     /// Whether `allow` and `deny` admit a client.
     pub(crate) fn allows(&self, address: IpAddr) -> bool {
-        !self.lacks_address && self.addresses.as_ref().is_none_or(|it| it.allows(address))
+        !self.lacks_address && self.addresses.iter().all(|it| it.allows(address))
     }
 
     /// Like [`Self::allows`], with the error for the client.
@@ -125,10 +170,10 @@ impl AccessControl {
         if self.lacks_address {
             return Err(ForwardError::NoAddressFile);
         }
-        self.addresses
-            .as_ref()
-            .filter(|it| !it.allows(address))
-            .map_or(Ok(()), |it| Err(it.refusal()))
+        match self.addresses.iter().find(|it| !it.allows(address)) {
+            Some(lists) => Err(lists.refusal()),
+            None => Ok(()),
+        }
     }
 
     /// Whether a client is in `auth-exempt`.

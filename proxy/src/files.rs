@@ -36,6 +36,7 @@ use tracing::warn;
 pub(crate) use body::{FileBody, FileStream};
 pub(crate) use cache::FileCache;
 pub(crate) use empty::{RequiredRoots, is_empty};
+use exposed::Blocklist;
 pub(crate) use exposed::{ExposedFiles, private_files};
 use lookup::{Directory, LookupError, Representation};
 use root::IoMode;
@@ -64,9 +65,7 @@ const REMOTE_FILE_SYSTEMS: [u32; 6] =
 /// A `files:` destination.
 pub(crate) struct FileServer {
     directory: Arc<Directory>,
-    /// Whether workers must leave all lookups to the blocking pool.
-    may_hang: bool,
-    blocking_lookups: Arc<Semaphore>,
+    state: Arc<RootState>,
     precompressed: bool,
     dotfiles: bool,
     /// Empty if only the requested path is tried.
@@ -74,6 +73,13 @@ pub(crate) struct FileServer {
     /// Relative to the root.
     fallback_page: Option<Box<str>>,
     fallback_upstream: Option<Arc<ServerGroup>>,
+}
+
+/// The state that the servers of one destination share, whatever their settings are.
+struct RootState {
+    /// Whether workers must leave all lookups to the blocking pool.
+    may_hang: bool,
+    blocking_lookups: Arc<Semaphore>,
     error_log: Throttle,
 }
 
@@ -158,24 +164,47 @@ impl FileServer {
             }
             error.kind() == io::ErrorKind::TimedOut
         });
-        Self {
+        let state = RootState {
             may_hang,
             blocking_lookups: Arc::new(Semaphore::new(MAX_BLOCKING_LOOKUPS)),
+            error_log: Throttle::with_burst(5, Duration::from_secs(10)),
+        };
+        let fallback = fallback.and_then(Fallback::upstream).map(|to| upstreams.get(to));
+        Self::from_parts((root, exposed.blocklist(root)), Arc::new(state), settings, fallback)
+    }
+
+    /// Returns a server for the same root. `fallback` is the upstream that the settings name.
+    pub(crate) fn with_settings(
+        &self,
+        settings: &SiteSettings,
+        fallback: Option<Arc<ServerGroup>>,
+    ) -> Self {
+        let root = (self.root(), self.directory.blocklist.clone());
+        Self::from_parts(root, Arc::clone(&self.state), settings, fallback)
+    }
+
+    fn from_parts(
+        (root, blocklist): (&Path, Option<Arc<Blocklist>>),
+        state: Arc<RootState>,
+        settings: &SiteSettings,
+        fallback_upstream: Option<Arc<ServerGroup>>,
+    ) -> Self {
+        Self {
             directory: Arc::new(Directory {
                 root: root.into(),
                 index: settings.index.clone(),
                 media_types: settings.media_types.clone(),
-                blocklist: exposed.blocklist(root),
+                blocklist,
             }),
+            state,
             precompressed: settings.precompressed,
             dotfiles: settings.dotfiles,
             try_files: settings.try_files.clone(),
-            fallback_page: match fallback {
+            fallback_page: match &settings.fallback {
                 Some(Fallback::Page(page)) => Some(page.0.trim_start_matches('/').into()),
                 _ => None,
             },
-            fallback_upstream: fallback.and_then(Fallback::upstream).map(|to| upstreams.get(to)),
-            error_log: Throttle::with_burst(5, Duration::from_secs(10)),
+            fallback_upstream,
         }
     }
 
@@ -312,7 +341,7 @@ impl FileServer {
         codings: &[Coding],
     ) -> Result<Rc<Representation>, LookupError> {
         let now = unix_time::now();
-        if self.may_hang {
+        if self.state.may_hang {
             let found = self.find_blocking(path, codings, now).await;
             return found.inspect_err(|error| self.log_error(path, error)).map(Rc::new);
         }
@@ -336,7 +365,7 @@ impl FileServer {
         now: u64,
     ) -> Result<Representation, LookupError> {
         file_io::refuse_hanging(&self.directory.root).map_err(LookupError::Io)?;
-        let permit = Arc::clone(&self.blocking_lookups).acquire_owned().await;
+        let permit = Arc::clone(&self.state.blocking_lookups).acquire_owned().await;
         let directory = Arc::clone(&self.directory);
         let path = path.to_vec();
         let codings = codings.to_vec();
@@ -350,7 +379,7 @@ impl FileServer {
     /// Reports a file that is not sent, unless an upstream answers in its place.
     fn log_withheld(&self, path: &[u8]) {
         if self.fallback_upstream.is_none()
-            && let Some(suppressed) = self.error_log.admit()
+            && let Some(suppressed) = self.state.error_log.admit()
         {
             let root = &self.directory.root;
             let path = String::from_utf8_lossy(path);
@@ -366,7 +395,7 @@ impl FileServer {
 
     fn log_error(&self, path: &[u8], error: &LookupError) {
         let (LookupError::NoRoot(cause) | LookupError::Io(cause)) = error else { return };
-        let Some(suppressed) = self.error_log.admit() else { return };
+        let Some(suppressed) = self.state.error_log.admit() else { return };
         let root = &self.directory.root;
         if matches!(error, LookupError::NoRoot(_)) {
             warn!(suppressed, "{}", root_warning(root, cause));

@@ -51,7 +51,6 @@ labels! {
         EngineDown = "engine-down",
         EngineSlow = "engine-slow",
         EngineWarning = "engine-warning",
-        Unprotected = "unprotected",
         ConfigBehind = "config-behind",
         Stale = "stale",
         StaleFile = "stale-file",
@@ -85,14 +84,6 @@ impl Finding {
         Self {
             remedy: "run `hsm-proxy renew` for the site",
             ..Self::critical(Kind::RenewalFailing, site, "its certificate was revoked")
-        }
-    }
-
-    /// Reports a route that answers 503, because it would lose a protection by omitting its key.
-    pub(crate) fn closed_route(cause: impl Display) -> Self {
-        Self {
-            remedy: "state the key in the route, which answers 503 until then",
-            ..Self::critical(Kind::Unprotected, "configuration", cause)
         }
     }
 
@@ -141,7 +132,6 @@ impl Kind {
             }
             Self::EngineSlow => "check the engine's CPU quota, its memory and the network to it",
             Self::EngineWarning => "run `hsm cluster info` to confirm the repair",
-            Self::Unprotected => "correct the route, because requests bypass its restrictions",
             Self::ConfigBehind => "run `hsm-proxy reload`, which gives the reason",
             Self::Stale => "fix the file, and keep the previous key until then",
             Self::NoIntermediates => {

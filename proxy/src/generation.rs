@@ -87,8 +87,6 @@ pub(crate) struct Generation {
     pub(crate) files: LoadedFiles,
     /// The settings that are valid, but probably unintended.
     pub(crate) warnings: Vec<String>,
-    /// The findings of the configuration itself.
-    pub(crate) findings: Vec<Finding>,
     /// Each site's certificates, with the reasons why newer ones are held back, and its unusable
     /// files. A site in `directories` is here only if it has such a file or an interim certificate.
     pub(crate) site_certificates: BTreeMap<Box<str>, SiteCertificates>,
@@ -128,11 +126,6 @@ impl Generation {
         earliest.sort_by_key(|expiry| expiry.not_after);
         earliest.truncate(limit);
         earliest
-    }
-
-    /// Returns the finding of each route that answers 503 because it would drop a protection.
-    pub(crate) fn closed_routes(&self) -> impl Iterator<Item = &Finding> {
-        self.findings.iter().filter(|finding| finding.severity == Severity::Critical)
     }
 
     /// Returns all access logs.

@@ -68,7 +68,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::snapshot::Snapshot;
-pub use access::{AddressFilter, DroppedProtection};
+pub use access::AddressFilter;
 pub use access::{AuthService, CopiedHeader, Realm};
 pub use acme::{
     AcmeKeyAlgorithm, AcmeSettings, AcmeUrl, ChallengeKind, Contact, HttpProxy, NameServer,
@@ -101,6 +101,7 @@ pub use proxy::{ForwardedAddress, ForwardedHeader, ProxySettings};
 pub use rate::Rate;
 pub use rate_limit::RateLimit;
 pub use redirect::Redirect;
+pub use route::{Addition, Additions, Combination, Matches, Rank, Restriction, Role};
 pub use route::{
     ClientCondition, HeaderCondition, MethodCondition, PairCondition, PathMatch, Pattern, Scheme,
     ValueCondition,
@@ -223,12 +224,6 @@ impl Config {
     /// Returns a [`ConfigError`] with the line number and a suggested fix.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         Self::from_file(Source::new(None, text).parse()?, None)
-    }
-
-    /// Like [`Self::parse`], but the routes stay in the order of the text.
-    pub fn parse_in_order(text: &str) -> Result<Self, ConfigError> {
-        let main = Source::new(None, text).parse()?;
-        Self::resolve(main, None, Omissions::Reject).map(|(config, _)| config)
     }
 
     fn from_file(main: ParsedFile, document: Option<&Arc<Document>>) -> Result<Self, ConfigError> {
@@ -386,14 +381,6 @@ impl Config {
         all
     }
 
-    /// Returns an error for each check that a route would remove from another route's requests by
-    /// omitting its key. Such a route answers 503.
-    pub fn dropped_protections(&self) -> Vec<String> {
-        let sites = self.sites_with_routes();
-        let dropped = sites.flat_map(|(site, rules)| DroppedProtection::find(site, &rules));
-        dropped.map(|it| it.message).collect()
-    }
-
     /// Whether a setting names this variable, which must not be `$uri` or a capture.
     pub fn uses_variable(&self, variable: &Variable) -> bool {
         let is_in = |template: &Template| template.variables().any(|it| it == variable);
@@ -480,33 +467,16 @@ impl Config {
     /// Returns each `allow-file` and `deny-file`. May contain duplicates.
     pub fn network_files(&self) -> impl Iterator<Item = &PathBuf> {
         let sites = self.sites.iter().map(|site| [&site.allow_files, &site.deny_files]);
+        let defaults = self.sites.iter().flat_map(|site| &site.outer_addresses);
+        let defaults = defaults.map(|lists| [&lists.allow_files, &lists.deny_files]);
         let routes = self.route_rules.iter().map(|rule| [&rule.allow_files, &rule.deny_files]);
-        sites.chain(routes).flatten().flatten()
+        sites.chain(defaults).chain(routes).flatten().flatten()
     }
 
     /// Returns the address rules of all sites and routes. May contain duplicates.
     pub fn address_filters(&self) -> impl Iterator<Item = AddressFilter> {
-        // Such routes inherit no address rule, so any site will do.
-        let any = self.sites.first().map(SiteSettings::for_routes);
-        let routes = self.route_rules.iter().filter(|rule| rule.sets_addresses());
-        let routes = routes.filter_map(move |rule| AddressFilter::new(&rule.apply(any.as_ref()?)));
-        self.sites.iter().filter_map(AddressFilter::new).chain(routes)
-    }
-
-    /// Returns the site's name and a warning for each route that has restrictions of its own, but
-    /// can't match the requests that they are meant for.
-    pub fn ineffective_protections(&self) -> Vec<(&str, String)> {
-        let mut all = Vec::new();
-        for (site, rules) in self.sites_with_routes() {
-            for rule in rules {
-                let Some(warning) = rule.syntax_warning() else { continue };
-                let own = rule.apply(site).restrictions();
-                if own != site.restrictions() && own != Restrictions::default() {
-                    all.push((site.name(), warning));
-                }
-            }
-        }
-        all
+        let routes = self.route_rules.iter().filter_map(RouteRule::address_filter);
+        self.sites.iter().flat_map(SiteSettings::addresses).chain(routes)
     }
 
     /// Returns the destinations of all access logs.

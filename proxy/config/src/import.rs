@@ -35,7 +35,6 @@ mod map;
 mod media_types;
 mod names;
 mod notes;
-mod omitted_checks;
 mod other_paths;
 mod pcre;
 mod plain;
@@ -163,9 +162,7 @@ pub fn import(options: &Options, parsers: Parsers) -> Result<Document, ImportErr
     let mut document = translate::translate(&input, options.address, parsers, renewal)?;
     document.lists_unneeded = options.list_unneeded;
     drop(input);
-    let config = Config::parse_in_order(&loadable_text(&document)?)?;
-    omitted_checks::state(&mut document.tables, &config);
-    loadable_text(&document)?;
+    Config::parse(&loadable_text(&document)?)?;
     Ok(document)
 }
 

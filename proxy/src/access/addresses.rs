@@ -15,7 +15,8 @@ use crate::http::respond::ForwardError;
 /// The size limit of a file in bytes, which is enough for 100,000 networks with comments.
 const MAX_FILE_SIZE: usize = 16 << 20;
 
-/// The addresses that a site or route admits.
+/// The addresses that one table admits.
+#[derive(Clone)]
 pub(crate) struct Addresses {
     filter: AddressFilter,
     /// The files that have a usable version.
@@ -51,6 +52,20 @@ impl Addresses {
             Some((path.clone(), list))
         });
         Self { allowed: allowed.collect(), denied: denied.collect(), filter }
+    }
+
+    pub(crate) fn filter(&self) -> &AddressFilter {
+        &self.filter
+    }
+
+    /// See [`AddressFilter::deny_list`].
+    pub(super) fn deny_list(&self) -> Option<Self> {
+        Some(Self { filter: self.filter.deny_list()?, ..self.clone() })
+    }
+
+    /// Whether `other` has these lists, or only their deny list.
+    pub(crate) fn implies(&self, other: &Self) -> bool {
+        self.filter.implies(&other.filter)
     }
 
     pub(crate) fn allows(&self, address: IpAddr) -> bool {

@@ -168,7 +168,6 @@ impl Monitor {
         all.extend(shortages.filter(|it| it.kind != Kind::Overload || is_ready(&engines.signers)));
         all.extend(metrics.control.findings());
         all.extend(generation.access_logs().iter().filter_map(|log| log.finding()));
-        all.extend(generation.findings.iter().take(MAX_PER_SOURCE).cloned());
         all.extend(metrics.reloads.findings());
         all
     }

@@ -115,7 +115,6 @@ pub(crate) fn check_all(
     outcome.fail("files", unusable.iter().map(file_error));
     outcome.warn(Rule::Advice, CONFIGURATION, config.serves_nothing().then(|| NO_SITES.to_owned()));
     outcome.warnings.extend(warnings);
-    add_dropped_protections(config, &mut outcome);
     for (site, reason) in substituted {
         outcome.warn(Kind::StaleFile, &site, [format!("site {site}: {reason}")]);
     }
@@ -230,20 +229,8 @@ pub(crate) fn accept_own_user(outcome: &mut Outcome, config: &Config, file: &Pat
 
 /// Returns the findings that need nothing but the configuration.
 pub(crate) fn check_syntax(config: &Config) -> Outcome {
-    let unprotected = config.ineffective_protections();
-    let entry = |warning: String| match unprotected.iter().find(|it| it.1 == warning) {
-        Some((site, _)) => Entry::warning(Kind::Unprotected, site, warning),
-        None => Entry::warning(Rule::Advice, CONFIGURATION, warning),
-    };
-    let warnings = config.warnings().into_iter().map(entry).collect();
-    let mut outcome = Outcome { warnings, ..Outcome::default() };
-    add_dropped_protections(config, &mut outcome);
-    outcome
-}
-
-fn add_dropped_protections(config: &Config, outcome: &mut Outcome) {
-    let entry = |message| Entry::error(Kind::Unprotected, CONFIGURATION, message);
-    outcome.fail("routes", config.dropped_protections().into_iter().map(entry));
+    let entry = |warning| Entry::warning(Rule::Advice, CONFIGURATION, warning);
+    Outcome { warnings: config.warnings().into_iter().map(entry).collect(), ..Outcome::default() }
 }
 
 /// Checks that the running proxy could apply all of the configuration. Contacts only that.
@@ -257,7 +244,6 @@ pub(crate) fn check_reload(config: &Config, draft: Option<&str>, keys: &EngineKe
     let mut outcome = Outcome::default();
     outcome.fail("reload", report.entries.into_iter().filter(|it| it.is_error));
     outcome.notes.extend(blocks_edits.then(|| EDITS_BLOCKED.to_owned()));
-    add_dropped_protections(config, &mut outcome);
     rehearsal::add_rejection(config, draft, &mut outcome);
     outcome
 }

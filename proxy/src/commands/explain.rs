@@ -34,6 +34,7 @@ use crate::process::reload::{Served, query_proxy, query_served};
 use crate::sites::build::SiteBuilder;
 use crate::sites::passthrough::Passthroughs;
 use crate::sites::policy::TlsPolicy;
+use crate::sites::routes::HeldEntries;
 use crate::sites::{Site, Sites, Upstream};
 use crate::throttle::Zones;
 use crate::upstream::{ServerGroup, ServerGroups};
@@ -352,8 +353,9 @@ impl Explainer {
         let is_plain = !has_tls && site.plain.applies_to(&connection);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         let cache = FileCache::default();
+        let held = HeldEntries::default();
         Ok(runtime.block_on(async {
-            let resolution = site.resolve(&mut head, is_plain, &cache).await;
+            let resolution = site.resolve(&mut head, is_plain, &cache, &held).await;
             report.finish(resolution, is_plain, head, &self.config).await
         }))
     }

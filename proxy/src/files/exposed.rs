@@ -13,7 +13,7 @@ use std::sync::Arc;
 use keycore_client::password_credential;
 
 use super::{is_hidden, roots};
-use crate::config::{Config, Destination, SiteSettings};
+use crate::config::{Config, Destination};
 use crate::file_io;
 
 /// The private files below each root of a configuration.
@@ -112,20 +112,20 @@ pub(crate) fn private_files(config: &Config) -> BTreeSet<PathBuf> {
     global.into_iter().chain(of_sites).flatten().chain(others).cloned().collect()
 }
 
-/// Returns the roots that a site or route serves with `dotfiles = true`.
+/// Returns the roots that may be served with `dotfiles = true`.
 fn with_dotfiles(config: &Config) -> BTreeSet<PathBuf> {
     let mut roots = BTreeSet::new();
-    let mut add = |settings: &SiteSettings| {
-        if let Destination::Files(root) = &settings.to
-            && settings.dotfiles
-        {
-            roots.insert(root.clone());
-        }
-    };
     for (site, routes) in config.sites_with_routes() {
-        let site = site.for_routes();
-        add(&site);
-        routes.iter().for_each(|route| add(&route.apply(&site)));
+        // A route without `to` can set the key for the root of any other route.
+        let is_for_all = routes.iter().any(|it| it.to.is_none() && it.dotfiles == Some(true));
+        let of_routes = routes.iter().filter_map(|it| Some((it.to.as_ref()?, it.dotfiles)));
+        for (to, dotfiles) in of_routes.chain([(&site.to, None)]) {
+            if let Destination::Files(root) = to
+                && (is_for_all || dotfiles.unwrap_or(site.dotfiles))
+            {
+                roots.insert(root.clone());
+            }
+        }
     }
     roots
 }

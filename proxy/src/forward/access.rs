@@ -75,8 +75,8 @@ pub(super) struct AccessRequest<'r, 'a> {
     pub(super) record: &'r RequestRecord,
 }
 
-/// Checks the client's address, then its password, and then asks the authentication service. The
-/// request's body is not touched. `policy` is that of the request's own route.
+/// Checks the client's password, and then asks the authentication service. The request's body is
+/// not touched. `policy` is that of the request's own route.
 pub(super) async fn authorize(
     check: &AccessCheck<'_>,
     policy: &HttpPolicy,
@@ -86,7 +86,6 @@ pub(super) async fn authorize(
     let AccessRequest { client, info, record, .. } = request;
     let access = check.access;
     let address = client.connection.remote.ip();
-    access.check_address(address)?;
     if access.exempts(address) {
         return Ok(Decision::Allow(None));
     }

@@ -11,7 +11,7 @@ use crate::http::headers::RequestHead;
 use crate::http::policy::{CorsRules, HttpPolicy};
 use crate::http::respond::ForwardError;
 use crate::sites::resolution::Resolution;
-use crate::sites::routes::RouteEntry;
+use crate::sites::routes::{HeldEntries, RouteEntry};
 use crate::sites::{Site, rate_limits};
 
 /// A request that has passed all checks. Only [`admit`] creates one, and no destination answers
@@ -48,17 +48,18 @@ pub(super) async fn admit<'a>(
     context: AccessRequest<'_, 'a>,
     request: &mut RequestHead,
     body_len: u64,
+    held: &'a HeldEntries,
 ) -> Result<Permit<'a>, Box<Refusal<'a>>> {
     let AccessRequest { client, site, .. } = context;
     let is_plain =
         matches!(client.role, Role::Plain { .. }) && site.plain.applies_to(&client.connection);
     let unresolved = |route: Option<&'a RouteEntry>, error| {
-        Refusal::new(site, route, is_plain && !site.plain.serves(route), error)
+        Refusal::new(site, route, is_plain && !site.routes.serves_plain(route), error)
     };
     if let Err(error) = count_for_client(client).and_then(|()| check_site_limit(site, false)) {
-        return Err(unresolved(site.routes.find_cheaply(request), error));
+        return Err(unresolved(site.routes.find_cheaply(request, held), error));
     }
-    let resolution = match site.resolve(request, is_plain, &client.forwarder.files).await {
+    let resolution = match site.resolve(request, is_plain, &client.forwarder.files, held).await {
         Ok(resolution) => resolution,
         // It counts for the site like any other request.
         Err(error) => {
@@ -121,7 +122,7 @@ fn count_request(
         rate_limits::count_request(resolution.rate_limits(), info, request)?;
     }
     if !resolution.is_unrouted() {
-        for route in resolution.limiting_routes().flatten() {
+        for route in resolution.layers() {
             let Some(bucket) = &route.max_requests else { continue };
             bucket.take().map_err(|wait| {
                 let limit =
@@ -157,7 +158,15 @@ async fn check_access<'a>(
 ) -> Result<Option<Box<Grant>>, Box<Refusal<'a>>> {
     let own_policy = context.site.policy_of(resolution.route());
     let mut grant = None::<Box<Grant>>;
-    for check in resolution.access_checks(&request.uri) {
+    let checks = resolution.access_checks(&request.uri);
+    // A client whose address is refused gets no prompt, and causes no request to a service.
+    for check in &checks {
+        if let Err(error) = check.access.check_address(context.client.connection.remote.ip()) {
+            let policy = context.site.policy_of(check.route);
+            return Err(Box::new(Refusal::Denied { policy, answer: Err(error), grant }));
+        }
+    }
+    for check in checks {
         let answer = match access::authorize(&check, own_policy, context, request).await {
             Ok(Decision::Allow(None)) => continue,
             Ok(Decision::Allow(Some(next))) => {

@@ -47,7 +47,7 @@ use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::connection::Protocol;
 use crate::sites::Site;
 use crate::sites::resolution::Answer;
-use crate::sites::routes::RouteEntry;
+use crate::sites::routes::{HeldEntries, RouteEntry};
 use crate::uploads::Charge;
 use crate::upstream::{Outgoing, ServerGroup, UpstreamResponse, Upstreams};
 
@@ -185,8 +185,9 @@ async fn forward(
 
     let request = AccessRequest { client, site, info: &info, record };
     let charge = waiting_upload::charge(&mut body, site.name());
+    let held = HeldEntries::default();
     let admitted = {
-        let admitting = pin!(admit(request, &mut parts, body.size_hint().lower()));
+        let admitting = pin!(admit(request, &mut parts, body.size_hint().lower(), &held));
         await_admission(client, site, charge.as_ref(), admitting).await
     };
     let permit = match admitted {

@@ -73,9 +73,6 @@ fn gaps(generation: &Generation) -> Vec<(Gap, String)> {
     for (path, reason) in generation.files.lacking() {
         all.push(((String::new(), Some(path.to_owned())), reason.to_owned()));
     }
-    for finding in generation.closed_routes() {
-        all.push(((finding.cause.clone(), None), finding.cause.clone()));
-    }
     // These include the problems of certificates, which have no entry above.
     for (owner, certificates) in generation.all_certificates() {
         for problem in &certificates.file_problems {

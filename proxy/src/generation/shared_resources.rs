@@ -176,11 +176,6 @@ impl SharedResources {
         warnings.extend(
             storage.chain(passwords.warnings()).chain(address_warnings(config, &file_loader)),
         );
-        let unprotected = config.ineffective_protections().into_iter();
-        let findings = unprotected.map(|(site, it)| Finding::warning(Kind::Unprotected, site, it));
-        let findings = findings
-            .chain(config.dropped_protections().iter().map(Finding::closed_route))
-            .collect();
         // A reload logs them once it has succeeded.
         for warning in warnings.iter().filter(|_| previous.is_none()) {
             tracing::warn!("{warning}");
@@ -216,7 +211,6 @@ impl SharedResources {
             recorded,
             files: file_loader.finish(),
             warnings,
-            findings,
             site_certificates,
             client_certs,
             directories,

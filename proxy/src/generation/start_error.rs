@@ -136,9 +136,6 @@ pub enum StartError {
     /// An edit names files or directories that can't be used. Each text has a path and the cause.
     #[error("{}", first_few(.0))]
     Unusable(Vec<String>),
-    /// An edit has routes that would lose a protection by omitting its key.
-    #[error("{}", first_few(.0))]
-    DroppedProtections(Vec<String>),
     /// A new entry of `include` loads nothing, and a file that was included no longer is.
     #[error(
         "include: \"{pattern}\" matches no file with content, so {} would be dropped, with its \
@@ -214,7 +211,6 @@ impl StartError {
                 | Self::Document(_)
                 | Self::ControlChanged
                 | Self::EmptyInclude { .. }
-                | Self::DroppedProtections(_)
                 | Self::Upgrade(_)
         )
     }

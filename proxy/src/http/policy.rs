@@ -178,6 +178,10 @@ impl HttpPolicy {
         }
     }
 
+    pub(crate) fn error_pages(&self) -> &ErrorPages {
+        &self.error_pages
+    }
+
     /// Returns the request headers that are removed or replaced. A client could also send them as
     /// trailers.
     #[inline]

@@ -16,7 +16,7 @@ use super::*;
 use crate::config::Config;
 use crate::forward::tests::{connection_from, site_of};
 use crate::peers::connection::Protocol;
-use crate::sites::routes::{PathAction, Selection};
+use crate::sites::routes::{HeldEntries, PathAction, Selection};
 use crate::sites::{Site, Upstream};
 
 const TLS: &str = "ssl_certificate /a.pem; ssl_certificate_key /a.key;";
@@ -51,8 +51,7 @@ impl Imported {
             PARSERS,
         )
         .map_err(|error| relative(error.to_string()))?;
-        let config = Config::parse(&document.to_toml()).unwrap();
-        assert_eq!(config.dropped_protections(), [""; 0]);
+        Config::parse(&document.to_toml()).unwrap();
         let notes = document.notes.iter().filter(|note| note.severity != Severity::Unneeded);
         Ok(Self {
             text: relative(document.to_toml()),
@@ -131,7 +130,8 @@ fn outcome(site: &Site, request: &str) -> String {
         builder = builder.header(name, value);
     }
     let (mut parts, ()) = builder.body(()).unwrap().into_parts();
-    let Ok(Selection { entry, path, .. }) = site.routes.find(&parts) else {
+    let held = HeldEntries::default();
+    let Ok(Selection { entry, path, .. }) = site.routes.find(&parts, &held) else {
         return "400".to_owned();
     };
     let rewritten = match path {

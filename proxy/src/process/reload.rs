@@ -325,9 +325,9 @@ impl Inner {
                 self.resources.metrics.reloads.succeeded(!restart.is_empty());
             }
             Err(error) if attempt == Attempt::First => self.reject(match error {
-                StartError::Unusable(_)
-                | StartError::DroppedProtections(_)
-                | StartError::EmptyInclude { .. } => ReloadFailure::Rejected(error.to_string()),
+                StartError::Unusable(_) | StartError::EmptyInclude { .. } => {
+                    ReloadFailure::Rejected(error.to_string())
+                }
                 _ => ReloadFailure::Other,
             }),
             Ok(_) | Err(_) => {}
@@ -364,13 +364,6 @@ impl Inner {
     ) -> Result<Vec<&'static str>, StartError> {
         if local.control.is_some() != state.initial.control.is_some() {
             return Err(StartError::ControlChanged);
-        }
-        // Only the proxy's own routes count, because one tenant must not block another.
-        if scope == Scope::Edit {
-            let dropped = local.dropped_protections();
-            if !dropped.is_empty() {
-                return Err(StartError::DroppedProtections(dropped));
-            }
         }
         let combined = document.as_ref().map(|document| local.with_document(document));
         let combined = combined.transpose().map_err(StartError::Document)?;

@@ -3,17 +3,15 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use http::StatusCode;
-
 use super::handler::Handler;
 use super::plain::{PlainPolicy, own_redirect_port};
 use super::rate_limits::{Owner, RateLimiter};
-use super::routes::{Route, RouteEntry, Routes};
+use super::routes::{Combiner, Route, RouteEntry, Routes, SiteParts};
 use super::{Site, Upstream};
 use crate::access::{AccessControl, PasswordLoader};
 use crate::config::{
-    Config, Destination, DroppedProtection, ForwardedFile, Handling, Rate, RateLimit, Restrictions,
-    RouteOrder, RouteRule, SiteSettings,
+    Config, Destination, Fallback, ForwardedFile, Handling, Rate, RateLimit, Role, RouteOrder,
+    RouteRule, SiteSettings,
 };
 use crate::file_loader::{Effect, FileLoader};
 use crate::files::{ExposedFiles, FileServer, RootOwner};
@@ -82,44 +80,17 @@ impl SiteBuilder<'_> {
         let routes = if self.unknown_load_balancers().next().is_some() {
             let rules: Vec<_> = self.rules.iter().map(|rule| for_all_clients(rule)).collect();
             let rules: Vec<_> = rules.iter().map(Cow::as_ref).collect();
-            SiteBuilder { rules: &rules, ..self }.routes(settings, &handling)?
+            SiteBuilder { rules: &rules, ..self }.routes(site, settings, &handling)?
         } else {
-            self.routes(settings, &handling)?
+            self.routes(site, settings, &handling)?
         };
-        let describe_site =
-            |routes: Routes| routes.with_site(site.upstream.clone(), Arc::clone(&handling));
-        let exceptions = self.plain_exceptions(settings, routes.entries())?;
         site.plain = PlainPolicy {
             site_serves: settings.serves_plain(),
-            exceptions: exceptions.map(describe_site).map(Box::new),
+            has_exceptions: routes.has_plain_exceptions(),
             redirect_port: own_redirect_port(self.config, settings),
         };
-        site.routes = describe_site(routes);
+        site.routes = routes.with_site(settings, site.upstream.clone(), handling);
         Ok(())
-    }
-
-    /// Returns [`PlainPolicy::exceptions`]. `entries` were built from `self.rules`.
-    fn plain_exceptions(
-        self,
-        site: &SiteSettings,
-        entries: &[RouteEntry],
-    ) -> Result<Option<Routes>, PatternError> {
-        let site_serves = site.serves_plain();
-        if entries.iter().all(|entry| entry.serves_plain == site_serves) {
-            return Ok(None);
-        }
-        let restrictions =
-            |serves: bool| Restrictions { refuses: !serves, ..Restrictions::default() };
-        let copies = entries.iter().zip(self.rules).map(|(entry, rule)| {
-            let Route { path, upstream, rewrite } = &entry.route;
-            let route =
-                Route { path: path.clone(), upstream: upstream.clone(), rewrite: rewrite.clone() };
-            let mut copy = RouteEntry::from_rule(route, rule, restrictions(entry.serves_plain));
-            copy.serves_plain = entry.serves_plain;
-            copy.handling.clone_from(&entry.handling);
-            copy
-        });
-        Ok(Some(Routes::from_entries(copies.collect(), restrictions(site_serves), u64::MAX)?))
     }
 
     fn policy(self, settings: &SiteSettings) -> HttpPolicy {
@@ -161,27 +132,29 @@ impl SiteBuilder<'_> {
         are_known
     }
 
-    fn routes(self, site: &SiteSettings, of_site: &Arc<Handling>) -> Result<Routes, PatternError> {
+    /// `built` has everything but its routes.
+    fn routes(
+        self,
+        built: &Site,
+        site: &SiteSettings,
+        of_site: &Arc<Handling>,
+    ) -> Result<Routes, PatternError> {
         let mut entries = Vec::with_capacity(self.rules.len());
+        let mut roles = Vec::with_capacity(self.rules.len());
         let limiters = self.previous.map(|previous| previous.routes.rate_limiters());
         let inherited = site.for_routes();
-        let mut dropped = DroppedProtection::find(site, self.rules).into_iter().peekable();
-        for (index, rule) in self.rules.iter().enumerate() {
-            let mut settings = rule.apply(&inherited);
-            let own = std::iter::from_fn(|| dropped.next_if(|it| it.route == index));
-            let errors: Box<[_]> = own.map(|it| it.message).collect();
-            if !errors.is_empty() {
-                make_unavailable(&mut settings);
-            }
-            let upstream = if rule.to.is_some() || !errors.is_empty() {
-                self.upstream(&settings, RootOwner::Route)
-            } else {
-                self.site_upstream(&settings)
+        for (index, &rule) in self.rules.iter().enumerate() {
+            let settings = inherited.with_routes([rule].into_iter());
+            let upstream = match rule.to {
+                Some(_) => self.upstream(&settings, RootOwner::Route),
+                None => self.site_upstream(&settings),
             };
             let rewrite = rule.rewrite().map(Into::into);
             let route = Route { path: rule.path().into(), upstream, rewrite };
-            let mut entry = RouteEntry::from_rule(route, rule, settings.restrictions());
-            entry.dropped_protections = errors;
+            let role = Role::new(rule, &settings, &inherited);
+            let mut entry =
+                RouteEntry::from_rule(route, (index, rule), &role, settings.restrictions());
+            roles.push(role);
             let handling = settings.handling();
             let shared = Some(of_site).filter(|other| ***other == handling).cloned();
             entry.handling = (!rule.reroute).then(|| shared.unwrap_or_else(|| Arc::new(handling)));
@@ -189,10 +162,13 @@ impl SiteBuilder<'_> {
             entry.access = self.access(&settings);
             if !rule.match_clients.is_empty() && !self.require_load_balancers() {
                 entry.access = Some(AccessControl::without_address());
+                entry.matches_unknown_clients = !rule.reroute;
             }
             entry.serves_plain = settings.serves_plain();
             entry.body_limit = self.body_limit(&settings);
-            entry.lowers_body_limit = entry.body_limit < self.body_limit(site);
+            entry.has_limits = rule.max_requests.is_some()
+                || rule.rate_limits.is_some()
+                || entry.body_limit < self.body_limit(site);
             entry.max_requests = rule.max_requests.map(|rate| {
                 let previous = limiters.as_ref().and_then(|find| find(&entry));
                 rate_limiter(rate, previous.as_ref())
@@ -203,12 +179,31 @@ impl SiteBuilder<'_> {
             entry.rate_limits = limits;
             entries.push(entry);
         }
-        let restrictions = site.restrictions();
         let body_limit = self.body_limit(site);
         Ok(match site.route_order {
-            RouteOrder::Nginx => Routes::from_entries(entries, restrictions, body_limit)?,
-            RouteOrder::Listed => Routes::from_list(entries, self.rules, restrictions, body_limit)?,
+            RouteOrder::Nginx => {
+                let combiner =
+                    || Combiner::new(self.site_parts(built, inherited), self.rules, roles);
+                Routes::from_entries(entries, combiner, site, body_limit)?
+            }
+            RouteOrder::Listed => {
+                Routes::from_list(entries, self.rules, site.restrictions(), body_limit)?
+            }
         })
+    }
+
+    fn site_parts(self, built: &Site, settings: SiteSettings) -> SiteParts {
+        let fallbacks = self.rules.iter().map(|rule| &rule.fallback).chain([&settings.fallback]);
+        let fallbacks = fallbacks.flatten().filter_map(Fallback::upstream);
+        SiteParts {
+            upstream: built.upstream.clone(),
+            error_pages: Arc::clone(built.http.error_pages()),
+            rate_limits: built.rate_limits.clone().unwrap_or_default(),
+            default_body_limit: built.body_bytes,
+            fallbacks: fallbacks.map(|to| (to.clone(), self.upstreams.get(to))).collect(),
+            trusts_addresses: self.unknown_load_balancers().next().is_none(),
+            settings,
+        }
     }
 
     fn rate_limits(self, limits: &[RateLimit], owner: Owner<'_>) -> Box<[RateLimiter]> {
@@ -256,14 +251,31 @@ impl SiteBuilder<'_> {
     }
 }
 
-/// Makes a route answer 503. Like any refusal, that covers the other spellings of its paths and the
-/// other URLs of its files.
-fn make_unavailable(settings: &mut SiteSettings) {
-    settings.to = Destination::Respond(StatusCode::SERVICE_UNAVAILABLE);
-    settings.body = None;
-    // They could let caches keep the error.
-    settings.add_headers.clear();
-    settings.append_headers.clear();
+/// Builds the only site of a configuration, without servers and files. The routes stay in their
+/// order, and are not validated.
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) fn routes_of(text: &str) -> Routes {
+    use crate::access::PasswordFiles;
+    use crate::certs::selection::Certificates;
+    use crate::upstream::ServerGroup;
+
+    let config: Config = toml::from_str(text).expect("the configuration is valid");
+    let mut site =
+        Site::new(Vec::new(), Certificates::pending(), Upstream::Http(ServerGroup::empty()));
+    let password_files = PasswordFiles::default();
+    let builder = SiteBuilder {
+        config: &config,
+        rules: &config.route_rules.iter().collect::<Vec<_>>(),
+        upstreams: &ServerGroups::default(),
+        passwords: &password_files.loader(),
+        files: &FileLoader::default(),
+        exposed: &ExposedFiles::default(),
+        zones: &Zones::default(),
+        handler: None,
+        previous: None,
+    };
+    builder.build(&mut site, &config.sites[0]).expect("the patterns are valid");
+    site.routes
 }
 
 /// Makes `match-clients` match everybody, so that nobody escapes the route's refusal.

@@ -15,6 +15,7 @@ use crate::http::policy::HttpPolicy;
 use crate::http::respond::{self, ForwardError};
 use crate::http::variables::RequestInfo;
 use crate::peers::connection::ClientConnection;
+use crate::upstream::ServerGroup;
 
 /// Answers requests inside the proxy. It is called on the worker's thread, so it must not block.
 #[derive(Clone)]
@@ -68,6 +69,19 @@ impl Handler {
 
     pub(super) fn files(server: FileServer) -> Self {
         Self(Arc::new(Kind::Files(server)))
+    }
+
+    /// Returns the same destination with other settings. `fallback` is the upstream that they name.
+    pub(super) fn with_settings(
+        &self,
+        settings: &SiteSettings,
+        fallback: Option<Arc<ServerGroup>>,
+    ) -> Self {
+        match &*self.0 {
+            Kind::Fixed(fixed) => Self::fixed(fixed.status, settings),
+            Kind::Files(server) => Self::files(server.with_settings(settings, fallback)),
+            Kind::Function(_) | Kind::Redirect(_) => self.clone(),
+        }
     }
 
     /// Returns the file server, which must answer in place of [`Self::respond`].

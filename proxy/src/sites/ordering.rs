@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use http::request::Parts;
 
+use super::routes::HeldEntries;
 use super::{Site, Sites};
 
 /// The sites and streams of all listeners that order certificates, by host. A CA validates a name
@@ -57,7 +58,8 @@ impl Sites {
 impl Site {
     /// Whether the route of a challenge names its token, as that of cert-manager's solver does.
     pub(crate) fn has_solver(&self, request: &Parts) -> bool {
-        let entry = self.routes.find(request).ok().and_then(|selection| selection.entry);
+        let held = HeldEntries::default();
+        let entry = self.routes.find(request, &held).ok().and_then(|selection| selection.entry);
         entry.is_some_and(|entry| *entry.route.path == *request.uri.path())
     }
 

@@ -18,6 +18,7 @@ use crate::throttle::{KeyHash, Zone, Zones};
 const MAX_KEYS: usize = 16;
 
 /// One entry of `rate-limits`.
+#[derive(Clone)]
 pub(crate) struct RateLimiter {
     /// The name in logs.
     pub(crate) name: Box<str>,

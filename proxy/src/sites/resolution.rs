@@ -13,7 +13,7 @@ use http::uri::PathAndQuery;
 use super::handler::Handler;
 use super::rate_limits::RateLimiter;
 use super::routes::{
-    INVALID, OtherPath, PathAction, PathKind, Peer, RouteEntry, Selection, is_same_route,
+    HeldEntries, INVALID, OtherPath, PathAction, PathKind, Peer, RouteEntry, Selection,
 };
 use super::{Site, Upstream};
 use crate::access::AccessControl;
@@ -56,6 +56,8 @@ pub(crate) enum Answer<'a> {
 pub(crate) struct AccessCheck<'a> {
     site: &'a Site,
     pub(crate) route: Option<&'a RouteEntry>,
+    /// The index of the route that has these checks, or inherits them from the site.
+    pub(crate) owner: Option<usize>,
     pub(crate) access: &'a AccessControl,
     uri: Uri,
     /// Whether the proxy merges the path's slashes, to rewrite it or to find a file.
@@ -94,17 +96,18 @@ impl Site {
     ///
     /// If one of its paths is ambiguous or invalid.
     #[inline]
-    pub(crate) async fn resolve(
-        &self,
+    pub(crate) async fn resolve<'a>(
+        &'a self,
         request: &mut RequestHead,
         is_plain: bool,
         files: &FileCache,
-    ) -> Result<Resolution<'_>, ForwardError> {
-        let mut resolution = Resolution::new(self, request, is_plain)?;
+        held: &'a HeldEntries,
+    ) -> Result<Resolution<'a>, ForwardError> {
+        let mut resolution = Resolution::new(self, request, is_plain, held)?;
         if let Answer::Handler(handler) = resolution.answer
             && let Some(server) = handler.file_server()
         {
-            Box::pin(resolution.find_file(server, files, request, is_plain)).await?;
+            Box::pin(resolution.find_file(server, files, request, is_plain, held)).await?;
         }
         Ok(resolution)
     }
@@ -124,6 +127,24 @@ impl Site {
     fn access_of<'a>(&'a self, route: Option<&'a RouteEntry>) -> Option<&'a AccessControl> {
         route.map_or(&self.access, |route| &route.access).as_deref()
     }
+
+    /// Returns all checks of a route, each with the index of its owner. Passwords come before
+    /// services.
+    fn checks_of<'a>(
+        &'a self,
+        route: Option<&'a RouteEntry>,
+    ) -> impl Iterator<Item = (Option<usize>, &'a AccessControl)> {
+        let added = route.into_iter().flat_map(|route| &route.added_access);
+        let added = added.map(|added| (Some(added.route), &added.access));
+        let winner = route.and_then(|route| route.combination.winner);
+        let services = added.clone().filter(|(_, access)| access.forward_auth.is_some());
+        let others = added.filter(|(_, access)| access.forward_auth.is_none());
+        others.chain(self.access_of(route).map(|access| (winner, access))).chain(services)
+    }
+
+    fn asks_service(&self, route: Option<&RouteEntry>) -> bool {
+        self.checks_of(route).any(|(_, access)| access.forward_auth.is_some())
+    }
 }
 
 impl<'a> Resolution<'a> {
@@ -133,17 +154,18 @@ impl<'a> Resolution<'a> {
         site: &'a Site,
         request: &mut RequestHead,
         is_plain: bool,
+        held: &'a HeldEntries,
     ) -> Result<Self, ForwardError> {
         if site.refuses_invalid_paths && !path::is_valid(request.uri.path()) {
             return Err(INVALID);
         }
-        let Selection { entry: route, mut path, others } = site.routes.find(request)?;
+        let Selection { entry: route, mut path, others } = site.routes.find(request, held)?;
         let needs_tls = is_plain
-            && !(site.plain.serves(route)
-                && site.plain.serves_all_readings(request)
+            && !(site.routes.serves_plain(route)
+                && site.routes.serves_all_readings_plain(request, held)
                 && others
                     .iter()
-                    .all(|it| it.protected_uri().is_none() || site.plain.serves(it.entry)));
+                    .all(|it| it.protected_uri().is_none() || site.routes.serves_plain(it.entry)));
         if let PathAction::Reroute(rerouted) = path {
             request.replace_uri(rerouted.0);
             path = rerouted.1;
@@ -168,6 +190,7 @@ impl<'a> Resolution<'a> {
         cache: &FileCache,
         request: &RequestHead,
         is_plain: bool,
+        held: &'a HeldEntries,
     ) -> Result<(), ForwardError> {
         let Self { site, route, .. } = *self;
         let mut urls = Vec::new();
@@ -179,7 +202,7 @@ impl<'a> Resolution<'a> {
             if site.routes.is_empty() && !(file.is_tried && site.access.is_some()) {
                 return true;
             }
-            match site.routes.own_urls(route, file, request) {
+            match site.routes.own_urls(route, file, request, held) {
                 Ok(mut own) if own.iter().any(|url| matches!(url.kind, PathKind::Withheld(_))) => {
                     urls.append(&mut own);
                     return false;
@@ -212,8 +235,8 @@ impl<'a> Resolution<'a> {
         for url in &urls {
             let Some(uri) = url.protected_uri() else { continue };
             self.needs_tls |= is_plain
-                && !(site.plain.serves(url.entry)
-                    && site.plain.serves_all_readings(&request.with_uri(uri.clone())));
+                && !(site.routes.serves_plain(url.entry)
+                    && site.routes.serves_all_readings_plain(&request.with_uri(uri.clone()), held));
             if site.routes.restrictions_of(url.entry).refuses
                 && let Upstream::Handler(refusal) = site.upstream_of(url.entry)
             {
@@ -263,17 +286,23 @@ impl<'a> Resolution<'a> {
         self.route.is_none() && self.others.is_empty()
     }
 
-    /// Returns the routes whose limits apply, each once.
-    pub(crate) fn limiting_routes(&self) -> impl Iterator<Item = Option<&'a RouteEntry>> {
-        let others = self.others.iter().filter(|other| other.has_limits());
-        let all = [self.route].into_iter().chain(others.map(|other| other.entry));
-        all.clone().enumerate().filter_map(move |(index, route)| {
-            let is_repeated = all.clone().take(index).any(|other| is_same_route(other, route));
-            (!is_repeated).then_some(route)
+    /// Returns the routes whose `max-requests` applies, if they have one, each once.
+    pub(crate) fn layers(&self) -> impl Iterator<Item = &'a RouteEntry> {
+        let routes = &self.site.routes;
+        let all = self.limiting_routes().flatten().flat_map(|it| &it.combination.layers).copied();
+        all.clone().enumerate().filter_map(move |(position, index)| {
+            let is_repeated = all.clone().take(position).any(|other| other == index);
+            (!is_repeated).then(|| routes.entry(index))
         })
     }
 
-    /// Returns the `rate-limits` of all routes. Those of the site may be repeated.
+    /// Returns the routes whose limits apply.
+    fn limiting_routes(&self) -> impl Iterator<Item = Option<&'a RouteEntry>> + Clone {
+        let others = self.others.iter().filter(|other| other.has_limits());
+        [self.route].into_iter().chain(others.map(|other| other.entry))
+    }
+
+    /// Returns the `rate-limits` of all routes. Some may be repeated.
     pub(crate) fn rate_limits(&self) -> impl Iterator<Item = &'a RateLimiter> {
         let of_site = self.site.rate_limits.as_deref();
         let of_route = move |route: Option<&'a RouteEntry>| {
@@ -317,6 +346,7 @@ impl<'a> Resolution<'a> {
     #[inline]
     pub(crate) fn needs_access_checks(&self, client: &SocketAddr) -> bool {
         !self.others.is_empty()
+            || self.route.is_some_and(|route| !route.added_access.is_empty())
             || self.site.access_of(self.route).is_some_and(|it| !it.admits_by_address(client.ip()))
     }
 
@@ -326,19 +356,22 @@ impl<'a> Resolution<'a> {
     /// about all that a client could use in place of one another.
     pub(crate) fn access_checks(&self, uri: &Uri) -> Vec<AccessCheck<'a>> {
         let site = self.site;
-        let rules = |route| &site.routes.restrictions_of(route).access;
+        let rules = |route| {
+            let restrictions = site.routes.restrictions_of(route);
+            (&restrictions.access, &restrictions.additions)
+        };
         let mut checks = Vec::<AccessCheck<'a>>::new();
         let mut add = |route, uri: &Uri, merges_slashes, is_distinct: bool| {
-            let Some(access) = site.access_of(route) else { return };
-            let is_distinct = is_distinct && access.forward_auth.is_some();
+            let is_distinct = is_distinct && site.asks_service(route);
             let is_repeated = checks.iter().any(|check| {
                 rules(check.route) == rules(route) && (!is_distinct || check.uri == *uri)
             });
-            if !is_repeated {
-                checks.push(AccessCheck { site, route, access, uri: uri.clone(), merges_slashes });
+            for (owner, access) in site.checks_of(route).filter(|_| !is_repeated) {
+                let uri = uri.clone();
+                checks.push(AccessCheck { site, route, owner, access, uri, merges_slashes });
             }
         };
-        let has_service = site.access_of(self.route).is_some_and(|it| it.forward_auth.is_some());
+        let has_service = site.asks_service(self.route);
         let serves_files = site.routes.root_of(self.route).is_some();
         let merges_slashes =
             serves_files || (self.rewritten.is_some() && !matches!(self.answer, Answer::Directory));

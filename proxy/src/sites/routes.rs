@@ -4,10 +4,13 @@
 //! it. So a request is refused if an upstream could read its path as that of a route that would
 //! treat it differently.
 //!
+//! Where several routes match, [`crate::config::Combination`] decides what each contributes.
+//!
 //! [`Routes::find`] is the only way to a route. It compares every kind of condition with the same
 //! interpretations, and a [`Budget`] bounds that work.
 
 mod caseless;
+mod combiner;
 mod conditions;
 mod entry;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -25,16 +28,18 @@ mod tests;
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use http::Method;
 use http::header::UPGRADE;
 use http::request::Parts;
 use http::uri::PathAndQuery;
 
+pub(crate) use combiner::HeldEntries;
+pub(super) use combiner::{Combiner, SiteParts};
 pub(crate) use conditions::Peer;
 pub(super) use conditions::possible_values;
-use conditions::{Acceptance, Conditions};
+use conditions::{Acceptance, Conditions, Protection};
 pub(crate) use entry::Route;
 pub(crate) use entry::RouteEntry;
 use listed::ListedRoutes;
@@ -43,7 +48,7 @@ use restricted::RestrictedRoutes;
 pub(super) use selection::is_same_route;
 pub(crate) use selection::{OtherPath, PathAction, PathKind, Selection};
 
-use crate::config::{Handling, PathMatch, Restrictions};
+use crate::config::{Combination, Handling, Matches, PathMatch, Rank, Restrictions, SiteSettings};
 use crate::http::path::{self, Budget, Interpretations, TooManyInterpretations};
 use crate::http::respond::ForwardError;
 use crate::prefix_map::PrefixMap;
@@ -55,6 +60,11 @@ pub(super) const INVALID: ForwardError = ForwardError::BadRequest("the path is n
 
 /// The length in bytes up to which [`Routes::find_cheaply`] looks at a path.
 const MAX_CHEAP_PATH_LEN: usize = 256;
+
+/// The restrictions of the routes that serve plain HTTP and of the others, in a [`Purpose::Plain`].
+static PLAIN_RESTRICTIONS: LazyLock<[Restrictions; 2]> = LazyLock::new(|| {
+    [false, true].map(|refuses| Restrictions { refuses, ..Restrictions::default() })
+});
 
 /// The routes of one site.
 #[derive(Default)]
@@ -68,11 +78,17 @@ pub(crate) struct Routes {
     needs_peer: bool,
     paths: PrefixMap<PathRoutes>,
     patterns: Patterns,
+    /// `None` if no request can get anything from a second route.
+    combiner: Option<Box<Combiner>>,
     /// Present only if some requests of the site are restricted or limited differently from others.
     restricted: Option<RestrictedRoutes>,
     /// Replaces `restricted` for the routes that raise the site's body limit. To them, a route that
     /// inherits that limit is restricted too.
     restricted_for_uploads: Option<RestrictedRoutes>,
+    /// The routes that redirect plain HTTP. Present only if some differ from the site in that.
+    redirecting: Option<RestrictedRoutes>,
+    /// Whether requests that match no route are served without TLS.
+    site_serves_plain: bool,
     /// The restrictions of requests that match no route.
     site_restrictions: Restrictions,
     /// The maximum length of their bodies in bytes.
@@ -92,12 +108,13 @@ struct PathRoutes {
     directory: Vec<usize>,
 }
 
-/// The search for the route of one request. A route is identified by its index, and the rest of the
-/// site by `None`.
+/// The search for the route of one request. The rest of the site is the route `None`.
 struct Lookup<'a, 'r> {
     routes: &'a Routes,
+    held: &'a HeldEntries,
     request: &'r Parts,
     stage: Stage,
+    purpose: Purpose,
     /// Whether the request meets the conditions of a route. Each interpretation of the path needs
     /// this.
     acceptances: RefCell<BTreeMap<usize, Acceptance>>,
@@ -113,6 +130,15 @@ enum Stage {
     Check,
 }
 
+/// The restrictions that a [`Lookup`] enforces.
+#[derive(Clone, Copy, PartialEq)]
+enum Purpose {
+    Serve,
+    /// The routes that redirect plain HTTP count as refusing. This finds the other spellings of
+    /// their paths without affecting the routing of TLS requests.
+    Plain,
+}
+
 /// One interpretation of a path.
 struct Reading<'p> {
     path: &'p [u8],
@@ -124,23 +150,31 @@ impl Routes {
     /// Creates routes that match by prefix. The longest one wins.
     #[cfg(test)]
     pub(crate) fn new(routes: Vec<Route>) -> Self {
-        let entries: Vec<_> = routes.into_iter().map(RouteEntry::new).collect();
+        let mut entries: Vec<_> = routes.into_iter().map(RouteEntry::new).collect();
+        for (index, entry) in entries.iter_mut().enumerate() {
+            entry.index = index;
+        }
         Self { paths: index_paths(&entries), entries, site_body_limit: u64::MAX, ..Self::default() }
     }
 
     /// Indexes the routes of a site, given in the order of the configuration.
     pub(super) fn from_entries(
         entries: Vec<RouteEntry>,
-        site_restrictions: Restrictions,
+        combiner: impl FnOnce() -> Combiner,
+        site: &SiteSettings,
         site_body_limit: u64,
     ) -> Result<Self, regex::Error> {
+        let site_restrictions = site.restrictions();
+        let site_serves_plain = site.serves_plain();
+        let has_plain_exceptions = entries.iter().any(|it| it.serves_plain != site_serves_plain);
+        let may_combine = entries.len() > 1 && !entries.iter().all(|entry| entry.only_sends);
         let regexes = entries
             .iter()
             .enumerate()
             .filter_map(|(index, entry)| Some((index, entry.selector.regex.clone()?)));
         let is_uniform = entries
             .iter()
-            .all(|entry| entry.restrictions == site_restrictions && !entry.has_limits());
+            .all(|entry| entry.restrictions == site_restrictions && !entry.has_limits);
         let highest = entries.iter().map(|entry| entry.body_limit).max().unwrap_or(0);
         let restricts_uploads =
             |entry: &RouteEntry| entry.is_guarded() || entry.body_limit < highest;
@@ -151,6 +185,10 @@ impl Routes {
             needs_peer: conditions.any(Conditions::needs_peer),
             paths: index_paths(&entries),
             patterns: Patterns::new(regexes.collect())?,
+            combiner: may_combine.then(|| Box::new(combiner())),
+            redirecting: has_plain_exceptions
+                .then(|| RestrictedRoutes::new(&entries, RouteEntry::needs_tls))
+                .transpose()?,
             restricted: (!is_uniform)
                 .then(|| RestrictedRoutes::new(&entries, RouteEntry::is_guarded))
                 .transpose()?,
@@ -165,16 +203,17 @@ impl Routes {
     }
 
     /// Describes the requests that match no route.
-    pub(super) fn with_site(mut self, upstream: Upstream, handling: Arc<Handling>) -> Self {
+    pub(super) fn with_site(
+        mut self,
+        settings: &SiteSettings,
+        upstream: Upstream,
+        handling: Arc<Handling>,
+    ) -> Self {
         self.site = Some((upstream, handling));
+        self.site_serves_plain = settings.serves_plain();
         let of_routes = self.entries.iter().filter_map(RouteEntry::unmapped_root);
         self.roots = of_routes.chain(self.root_of(None)).map(Path::to_owned).collect();
         self
-    }
-
-    /// Returns the routes in the order of the configuration.
-    pub(super) fn entries(&self) -> &[RouteEntry] {
-        &self.entries
     }
 
     /// Whether [`Self::find`] needs a [`Peer`] among the request's extensions.
@@ -190,21 +229,47 @@ impl Routes {
     /// [`ForwardError::Ambiguous`] if servers could read the path differently, and the
     /// interpretations belong to routes that treat it differently.
     #[inline]
-    pub(crate) fn find(&self, request: &Parts) -> Result<Selection<'_>, ForwardError> {
+    pub(crate) fn find<'a>(
+        &'a self,
+        request: &Parts,
+        held: &'a HeldEntries,
+    ) -> Result<Selection<'a>, ForwardError> {
         if self.entries.is_empty() {
             return Ok(Selection::new(None, PathAction::Keep));
         }
-        Lookup::new(self, request).select()
+        Lookup::new(self, held, request).select()
+    }
+
+    /// Whether some routes differ from the site in `plain`.
+    pub(super) fn has_plain_exceptions(&self) -> bool {
+        self.redirecting.is_some()
+    }
+
+    /// Whether a route, or the site for `None`, serves plain HTTP.
+    pub(crate) fn serves_plain(&self, route: Option<&RouteEntry>) -> bool {
+        route.map_or(self.site_serves_plain, |route| route.serves_plain)
+    }
+
+    /// Whether a request belongs to a route that serves plain HTTP, however an upstream reads it.
+    pub(super) fn serves_all_readings_plain(&self, request: &Parts, held: &HeldEntries) -> bool {
+        if !self.has_plain_exceptions() {
+            return self.site_serves_plain;
+        }
+        let lookup = Lookup { purpose: Purpose::Plain, ..Lookup::new(self, held, request) };
+        lookup.select().is_ok_and(|selection| self.serves_plain(selection.entry))
     }
 
     /// Returns the route whose headers and error pages suit the response to a request that is
     /// already refused. `None` unless the path is short and plain.
     #[cold]
-    pub(crate) fn find_cheaply(&self, request: &Parts) -> Option<&RouteEntry> {
+    pub(crate) fn find_cheaply<'a>(
+        &'a self,
+        request: &Parts,
+        held: &'a HeldEntries,
+    ) -> Option<&'a RouteEntry> {
         let raw = request.uri.path();
         let raw = Some(raw).filter(|raw| raw.len() <= MAX_CHEAP_PATH_LEN && path::is_plain(raw))?;
-        let index = Lookup::new(self, request).route_of(&Reading::new(raw.as_bytes()))?;
-        Some(&self.entries[index])
+        Lookup::new(self, held, request).route_of(&Reading::new(raw.as_bytes()))
     }
 
     /// Returns the rate limiter of the route that matches the same requests as `entry`.
@@ -219,22 +284,6 @@ impl Routes {
         }
     }
 
-    /// Whether a route with a pattern takes precedence over the longest prefix route. By default,
-    /// a route for `.jpg` must not expose the images below a restricted `/admin`.
-    fn overrides(&self, pattern: usize, prefix: usize) -> bool {
-        let pattern = &self.entries[pattern];
-        let prefix = &self.entries[prefix];
-        if let Some(skip_patterns) = prefix.selector.skip_patterns {
-            return !skip_patterns;
-        }
-        let is_nested =
-            pattern.selector.has_path && prefix.matches_path(pattern.route.path.as_bytes());
-        let has_own_restrictions = prefix.restrictions.refuses
-            || ![&Restrictions::default(), &self.site_restrictions, &pattern.restrictions]
-                .contains(&&prefix.restrictions);
-        pattern.restrictions.refuses || is_nested || !has_own_restrictions
-    }
-
     /// Whether a reading matches the path and the pattern of a route, whichever route wins.
     fn matches(&self, index: usize, reading: &Reading<'_>) -> bool {
         let entry = &self.entries[index];
@@ -247,25 +296,14 @@ impl Routes {
         reading.patterns.get_or_init(|| self.patterns.matching(reading.path))
     }
 
-    pub(crate) fn entry(&self, index: Option<usize>) -> Option<&RouteEntry> {
-        index.map(|index| &self.entries[index])
-    }
-
-    /// Returns the position of one of these routes in the configuration.
-    pub(crate) fn index_of(&self, entry: &RouteEntry) -> Option<usize> {
-        self.entries.iter().position(|other| std::ptr::eq(other, entry))
-    }
-
-    fn restrictions(&self, index: Option<usize>) -> &Restrictions {
-        self.restrictions_of(self.entry(index))
+    /// Returns the entry of the route at this position in the configuration.
+    #[inline]
+    pub(crate) fn entry(&self, index: usize) -> &RouteEntry {
+        &self.entries[index]
     }
 
     pub(super) fn restrictions_of<'a>(&'a self, entry: Option<&'a RouteEntry>) -> &'a Restrictions {
         entry.map_or(&self.site_restrictions, |entry| &entry.restrictions)
-    }
-
-    fn has_own_access(&self, entry: &RouteEntry) -> bool {
-        ![&Restrictions::default(), &self.site_restrictions].contains(&&entry.restrictions)
     }
 
     fn upstream_of<'a>(&'a self, entry: Option<&'a RouteEntry>) -> Option<&'a Upstream> {
@@ -285,10 +323,15 @@ impl Routes {
         entry.map_or(self.site.as_ref().map(|site| &*site.1), |entry| entry.handling.as_deref())
     }
 
-    /// Whether the route at `index` may answer a request that is for `other` if it is read as
+    /// Whether the route `selected` may answer a request that is for `other` if it is read as
     /// `path`. They may differ in access control, limits and the response.
-    fn agree(&self, index: Option<usize>, other: Option<usize>, path: &[u8]) -> bool {
-        let entries @ [selected, other] = [index, other].map(|index| self.entry(index));
+    fn agree(
+        &self,
+        selected: Option<&RouteEntry>,
+        other: Option<&RouteEntry>,
+        path: &[u8],
+    ) -> bool {
+        let entries = [selected, other];
         let [Some(ours), Some(theirs)] = entries.map(|entry| self.handling_of(entry)) else {
             return false;
         };
@@ -300,7 +343,7 @@ impl Routes {
         if self.forwards(selected) && self.root_of(other).is_some() {
             // Such a route may be there to keep the upstream from running uploaded files.
             if path.split(|&byte| byte == b'/').any(is_script)
-                || other.is_some_and(|it| it.selector.skip_patterns == Some(true))
+                || other.is_some_and(|it| it.skips_patterns)
             {
                 return false;
             }
@@ -315,17 +358,18 @@ impl Routes {
 }
 
 impl<'a, 'r> Lookup<'a, 'r> {
-    fn new(routes: &'a Routes, request: &'r Parts) -> Self {
-        Self::at_stage(routes, request, Stage::Client)
+    fn new(routes: &'a Routes, held: &'a HeldEntries, request: &'r Parts) -> Self {
+        let acceptances = RefCell::default();
+        Self { routes, held, request, stage: Stage::Client, purpose: Purpose::Serve, acceptances }
     }
 
-    fn at_stage(routes: &'a Routes, request: &'r Parts, stage: Stage) -> Self {
-        Self { routes, request, stage, acceptances: RefCell::default() }
+    /// Returns a lookup with the same purpose for another request.
+    fn at_stage<'s>(&self, request: &'s Parts, stage: Stage) -> Lookup<'a, 's> {
+        Lookup { stage, purpose: self.purpose, ..Lookup::new(self.routes, self.held, request) }
     }
 
     fn select(&self) -> Result<Selection<'a>, ForwardError> {
-        let Self { routes, request, .. } = *self;
-        let raw = request.uri.path();
+        let raw = self.request.uri.path();
         if !raw.starts_with('/') {
             return Ok(self.select_without_path());
         }
@@ -334,61 +378,63 @@ impl<'a, 'r> Lookup<'a, 'r> {
             (!path::is_plain(raw)).then(|| Interpretations::normalized(raw, budget)).transpose()?;
         let mut interpretations = interpretations.iter().flat_map(Interpretations::iter);
         let reading = Reading::new(interpretations.next().unwrap_or(raw.as_bytes()));
-        let mut index = self.route_of(&reading);
+        let mut selected = self.route_of(&reading);
         let mut alternatives = Vec::new();
         for other in interpretations {
             budget.charge_pass(other)?;
             let route = self.route_of(&Reading::new(other));
-            if route != index {
-                if !self.agree(index, route, other) {
+            if !is_same_route(route, selected) {
+                if !self.agree(selected, route, other) {
                     return Err(ForwardError::ambiguous(
                         "these routes treat the request differently",
                     )
-                    .with_reading(reading.path, index)
-                    .with_reading(other, route));
+                    .with_reading(reading.path, main_route(selected))
+                    .with_reading(other, main_route(route)));
                 }
                 alternatives.push((route, other));
             }
         }
-        if routes.restrictions(index).refuses {
-            return Ok(Selection::new(routes.entry(index), PathAction::Keep));
+        let rerouting = selected.filter(|entry| entry.selector.reroutes);
+        if rerouting.is_none() && self.restrictions(selected).refuses {
+            return Ok(Selection::new(selected, PathAction::Keep));
         }
-        let mut selection = self.follow(index, &reading, budget)?;
-        let mut protected = None;
-        if let Some(pattern) = index.and_then(|prefix| self.skipped_pattern(prefix, &reading)) {
-            let unprotected = self.follow(Some(pattern), &reading, budget)?;
-            if routes.forwards(unprotected.entry) {
-                selection = unprotected;
-                protected = index.replace(pattern);
-            }
-        }
-        let rerouting = routes.entry(index).filter(|entry| entry.selector.reroutes);
+        let mut selection = self.follow(selected, &reading, budget)?;
         if rerouting.is_some_and(|entry| entry.selector.is_first) {
-            index = self.owner_of(&reading, None);
-            protected = index;
+            selected = self.owner_of(&reading, None);
         }
-        if let Some(entry) = routes.entry(protected) {
-            if entry.restrictions.refuses {
-                return Ok(Selection::new(Some(entry), PathAction::Keep));
+        // The rerouting route itself has no checks, but the other routes of the old path may have.
+        if let Some(entry) = selected.filter(|_| rerouting.is_some()) {
+            if entry.has_winner() && !entry.only_reroutes() {
+                if self.restrictions(selected).refuses {
+                    return Ok(Selection::new(selected, PathAction::Keep));
+                }
+                let kind = PathKind::Protected(self.request.uri.clone());
+                selection.others.insert(0, OtherPath { entry: selected, kind });
+            } else if entry.has_limits {
+                selection.add_reading(selected);
             }
-            let kind = PathKind::Protected(request.uri.clone());
-            selection.others.insert(0, OtherPath { entry: Some(entry), kind });
+        }
+        // A prefix that leaves its scripts to a pattern keeps its limits.
+        if let Some(Combination { winner: Some(winner), layers, .. }) =
+            selected.map(|entry| &entry.combination)
+            && !layers.contains(winner)
+        {
+            selection.add_reading(Some(self.routes.entry(*winner)));
         }
         for (other, path) in alternatives {
-            self.add_rival(&mut selection, (index, reading.path), (other, path))?;
+            self.add_rival(&mut selection, (selected, reading.path), (other, path))?;
         }
-        self.add_rivals(selection, index, rerouting.is_some(), &reading, budget)
+        self.add_rivals(selection, selected, rerouting.is_some(), &reading, budget)
     }
 
     /// Applies the rewriting of a route.
     fn follow(
         &self,
-        index: Option<usize>,
+        entry: Option<&'a RouteEntry>,
         reading: &Reading<'_>,
         budget: &Budget,
     ) -> Result<Selection<'a>, ForwardError> {
-        let entry = self.routes.entry(index);
-        let add_reading = |error: ForwardError| error.with_reading(reading.path, index);
+        let add_reading = |error: ForwardError| error.with_reading(reading.path, main_route(entry));
         let path = match entry {
             None => PathAction::Keep,
             Some(entry) if entry.selector.reroutes => {
@@ -401,83 +447,113 @@ impl<'a, 'r> Lookup<'a, 'r> {
         Ok(Selection::new(entry, path))
     }
 
-    /// Returns the pattern that a prefix with files has skipped only because of its access control,
-    /// if that pattern may forward the request.
-    fn skipped_pattern(&self, prefix: usize, reading: &Reading<'_>) -> Option<usize> {
-        let routes @ Routes { entries, paths, .. } = self.routes;
-        let RouteEntry { route, selector, .. } = &entries[prefix];
-        let is_prefix = selector.regex.is_none() && selector.path_match != PathMatch::Exact;
-        if route.upstream.root().is_none()
-            || !is_prefix
-            || selector.skip_patterns.is_some()
-            || !routes.has_own_access(&entries[prefix])
-        {
-            return None;
-        }
-        let matches =
-            |&index: &usize| routes.matches(index, reading) && self.acceptance(index).is_accepted;
-        // Uploads below such a prefix must not run as scripts.
-        let outer = paths.prefixes_of(reading.path).flat_map(|(_, routes)| &routes.prefix);
-        if outer.copied().filter(matches).any(|it| entries[it].selector.skip_patterns == Some(true))
-        {
-            return None;
-        }
-        let pattern = routes.patterns_of(reading).iter().copied().find(matches)?;
-        let entry = &entries[pattern];
-        (entry.selector.reroutes || routes.forwards(Some(entry))).then_some(pattern)
-    }
-
     /// Selects the route of `OPTIONS *`. The request belongs to the site, but must not bypass the
     /// restrictions or limits of `/`.
     #[cold]
     fn select_without_path(&self) -> Selection<'a> {
-        let routes = self.routes;
-        let root = Self::at_stage(routes, self.request, Stage::Check).route_of(&Reading::new(b"/"));
-        let root = routes.entry(root);
-        let restricted = root.filter(|root| routes.has_own_access(root));
-        let mut selection = Selection::new(restricted, PathAction::Keep);
+        let root = self.at_stage(self.request, Stage::Check).route_of(&Reading::new(b"/"));
+        let is_own =
+            ![&Restrictions::default(), self.restrictions(None)].contains(&self.restrictions(root));
+        let mut selection = Selection::new(root.filter(|_| is_own), PathAction::Keep);
         selection.add_reading(root);
         selection
     }
 
-    fn route_of(&self, reading: &Reading<'_>) -> Option<usize> {
-        self.route_among(reading, |index| self.acceptance(index).is_accepted)
+    /// Returns the restrictions of a route that this lookup enforces.
+    fn restrictions(&self, route: Option<&'a RouteEntry>) -> &'a Restrictions {
+        match self.purpose {
+            Purpose::Serve => self.routes.restrictions_of(route),
+            Purpose::Plain => {
+                let needs_tls = route.map_or(!self.routes.site_serves_plain, RouteEntry::needs_tls);
+                &PLAIN_RESTRICTIONS[usize::from(needs_tls)]
+            }
+        }
     }
 
-    /// Returns the route for one interpretation of a path, in nginx's order: a route with `first`,
-    /// an exact path, the first pattern, the longest prefix. Only the routes that `is_candidate`
+    fn route_of(&self, reading: &Reading<'_>) -> Option<&'a RouteEntry> {
+        self.route_among(reading, &|index| self.acceptance(index).is_accepted)
+    }
+
+    /// Returns the route for one interpretation of a path. Only the routes that `is_candidate`
     /// accepts take part.
     fn route_among(
         &self,
         reading: &Reading<'_>,
-        is_candidate: impl Fn(usize) -> bool,
-    ) -> Option<usize> {
-        let Routes { entries, listed, first, paths, .. } = self.routes;
-        let path = reading.path;
+        is_candidate: &impl Fn(usize) -> bool,
+    ) -> Option<&'a RouteEntry> {
+        let Routes { entries, listed, combiner, .. } = self.routes;
         if let Some(listed) = listed {
-            return listed.first_match(entries, self.request, path, &is_candidate);
+            let index = listed.first_match(entries, self.request, reading.path, is_candidate)?;
+            return Some(&entries[index]);
         }
-        let accepts = |index: &usize| is_candidate(*index);
-        if let Some(&index) = first.iter().find(|&i| self.routes.matches(*i, reading) && accepts(i))
+        // Most requests need no combination, and so no list of their matches.
+        let mut first = None::<&RouteEntry>;
+        let mut needs_combination = false;
+        self.find_matches(reading, is_candidate, |_, index| match first {
+            None => first = Some(&entries[index]),
+            Some(first) => needs_combination |= !(first.only_sends && entries[index].only_sends),
+        });
+        let Some(combiner) = combiner.as_ref().filter(|_| needs_combination) else { return first };
+        let mut matches = Matches::default();
+        self.find_matches(reading, is_candidate, |rank, index| matches.push(rank, index));
+        Some(combiner.entry(entries, matches, self.held))
+    }
+
+    /// Returns the route for an upstream that takes the path of a reading for one of `assumed`.
+    fn route_with(
+        &self,
+        assumed: usize,
+        reading: &Reading<'_>,
+        is_candidate: &impl Fn(usize) -> bool,
+    ) -> &'a RouteEntry {
+        let Routes { entries, combiner, .. } = self.routes;
+        let Some(combiner) = combiner else { return &entries[assumed] };
+        let mut matches = Matches::default();
+        matches.push(Rank::Leading, assumed);
+        let is_other = |index| index != assumed && is_candidate(index);
+        self.find_matches(reading, &is_other, |rank, index| matches.push(rank, index));
+        combiner.entry(entries, matches, self.held)
+    }
+
+    /// Reports the candidates that match a reading, in nginx's order: a route with `first`, exact
+    /// paths, patterns, and prefixes from the longest.
+    fn find_matches(
+        &self,
+        reading: &Reading<'_>,
+        is_candidate: &impl Fn(usize) -> bool,
+        mut found: impl FnMut(Rank, usize),
+    ) {
+        let routes @ Routes { entries, first, paths, .. } = self.routes;
+        let path = reading.path;
+        if let Some(&index) =
+            first.iter().find(|&&it| routes.matches(it, reading) && is_candidate(it))
         {
-            return Some(index);
+            found(Rank::Leading, index);
         }
-        let matches = |index: &usize| {
-            let entry = &entries[*index];
+        let accepts = |index: usize| !entries[index].selector.is_first && is_candidate(index);
+        let matches = |index: usize| {
+            let entry = &entries[index];
             entry.matches_path(path) && !entry.excepts(path) && accepts(index)
         };
-        let mut prefixes = paths.prefixes_of(path);
-        if let Some((_, routes)) = prefixes.clone().next().filter(|(key, _)| *key == path) {
-            let exact = routes.exact.iter().copied().find(accepts);
-            let directory = routes.directory.iter().copied().find(accepts);
-            if let Some(index) = exact.or(directory.filter(|_| !routes.prefix.iter().any(accepts)))
+        let prefixes = paths.prefixes_of(path);
+        if let Some((_, own)) = prefixes.clone().next().filter(|(key, _)| *key == path) {
+            for &index in own.exact.iter().filter(|&&index| accepts(index)) {
+                found(Rank::Leading, index);
+            }
+            if let Some(&index) = own.directory.iter().find(|&&index| accepts(index))
+                && !own.prefix.iter().any(|&it| entries[it].claims_path() && accepts(it))
             {
-                return Some(index);
+                found(Rank::Leading, index);
             }
         }
-        let longest = prefixes.find_map(|(_, routes)| routes.prefix.iter().copied().find(matches));
-        let wins = |index: &usize| longest.is_none_or(|other| self.routes.overrides(*index, other));
-        self.routes.patterns_of(reading).iter().copied().filter(wins).find(matches).or(longest)
+        for &index in routes.patterns_of(reading).iter().filter(|&&index| matches(index)) {
+            found(Rank::Pattern, index);
+        }
+        for (_, routes) in prefixes {
+            for &index in routes.prefix.iter().filter(|&&index| matches(index)) {
+                found(Rank::Prefix, index);
+            }
+        }
     }
 
     fn acceptance(&self, index: usize) -> Acceptance {
@@ -491,13 +567,23 @@ impl<'a, 'r> Lookup<'a, 'r> {
             return Acceptance::certain(!is_skipped);
         };
         let evaluate = || match &self.routes.listed {
-            None => conditions.acceptance(entry, self.request),
+            None => conditions.acceptance(self.protection(entry), self.request),
             Some(listed) => Acceptance::certain(
                 conditions.hold_literally(self.request)
                     && listed.draw(index, self.stage != Stage::Check),
             ),
         };
         *self.acceptances.borrow_mut().entry(index).or_insert_with(evaluate)
+    }
+
+    fn protection(&self, entry: &'a RouteEntry) -> Protection {
+        if *self.restrictions(Some(entry)) != Restrictions::default() {
+            Protection::Restricted
+        } else if entry.is_guarded() {
+            Protection::Limited
+        } else {
+            Protection::None
+        }
     }
 }
 
@@ -513,6 +599,11 @@ impl From<TooManyInterpretations> for ForwardError {
     }
 }
 
+/// Returns the index of the route by which messages name a combination.
+pub(crate) fn main_route(entry: Option<&RouteEntry>) -> Option<usize> {
+    entry.map(|entry| entry.combination.winner.unwrap_or(entry.index))
+}
+
 #[cold]
 fn unsafe_rewrite() -> ForwardError {
     ForwardError::ambiguous("the rewritten path could lead outside the route's target")
@@ -525,10 +616,11 @@ fn index_paths(entries: &[RouteEntry]) -> PrefixMap<PathRoutes> {
     indexes.sort_by_key(|&index| !entries[index].selector.is_conditional());
     let mut paths = BTreeMap::<_, PathRoutes>::new();
     for index in indexes {
-        let RouteEntry { route, selector, .. } = &entries[index];
+        let entry @ RouteEntry { route, selector, .. } = &entries[index];
         let key = route.path.as_bytes().to_vec();
         if let (Some(directory), Upstream::Http(_)) = (key.strip_suffix(b"/"), &route.upstream)
             && !selector.reroutes
+            && entry.claims_path()
         {
             paths.entry(directory.to_vec()).or_default().directory.push(index);
         }

@@ -1,5 +1,7 @@
 //! Route conditions, captures, lists of files, and the variables that describe a client.
 
+mod nested;
+
 use std::io::{Read, Write};
 use std::net::TcpStream;
 

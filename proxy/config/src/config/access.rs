@@ -14,7 +14,6 @@ use serde::de::value::StringDeserializer;
 use serde::{Deserialize, Deserializer};
 
 pub use service::{AuthService, CopiedHeader};
-pub use warnings::DroppedProtection;
 pub(super) use warnings::{ineffective_defaults, warnings};
 
 use super::network::{self, Network};
@@ -24,14 +23,24 @@ use super::{Config, Destination, SiteSettings};
 /// The checks that a request must pass.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct AccessRules {
-    pub addresses: Option<AddressFilter>,
+    /// A client must pass each of them.
+    pub addresses: Vec<AddressFilter>,
     pub password_file: Option<PathBuf>,
     pub service: Option<AuthService>,
     /// The networks that skip the password and the service.
     pub exempt: Vec<Network>,
 }
 
-/// The `allow` and `deny` lists, combined.
+/// The keys `allow` and `deny` of one table, and their files.
+#[derive(Clone, Copy)]
+pub(super) struct AddressLists<'a> {
+    pub(super) allow: Option<&'a [Network]>,
+    pub(super) deny: Option<&'a [Network]>,
+    pub(super) allow_files: &'a [PathBuf],
+    pub(super) deny_files: &'a [PathBuf],
+}
+
+/// The `allow` and `deny` lists of one table, combined.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AddressFilter {
     /// Each network, and whether it is allowed. The first match decides.
@@ -59,7 +68,7 @@ impl AccessRules {
         let has_login = settings.basic_auth.is_some() || settings.forward_auth.is_some();
         let exempt = settings.auth_exempt.iter().flatten().filter(|_| has_login);
         Self {
-            addresses: AddressFilter::new(settings),
+            addresses: settings.addresses(),
             exempt: exempt.map(Network::canonical).collect(),
             password_file: settings.basic_auth.clone(),
             service: settings.forward_auth.clone(),
@@ -67,12 +76,35 @@ impl AccessRules {
     }
 }
 
-impl AddressFilter {
+impl AddressLists<'_> {
+    pub(super) fn are_set(self) -> bool {
+        self.has_allow() || self.deny.is_some() || !self.deny_files.is_empty()
+    }
+
+    pub(super) fn has_allow(self) -> bool {
+        self.allow.is_some() || !self.allow_files.is_empty()
+    }
+
+    /// Whether the table has `deny = []`.
+    pub(super) fn lifts_outer(self) -> bool {
+        self.deny.is_some_and(<[_]>::is_empty)
+    }
+
+    /// Returns the part of the enclosing tables' lists that still applies beside these.
+    pub(super) fn keep(self, outer: Vec<AddressFilter>) -> Vec<AddressFilter> {
+        if self.lifts_outer() {
+            Vec::new()
+        } else if self.has_allow() {
+            outer.iter().filter_map(AddressFilter::deny_list).collect()
+        } else {
+            outer
+        }
+    }
+
     /// Returns `None` if the lists allow every address.
-    pub(super) fn new(settings: &SiteSettings) -> Option<Self> {
-        let SiteSettings { allow_files, deny_files, .. } = settings;
-        let allow = settings.allow.as_deref().or(allow_files.first().map(|_| &[][..]));
-        let deny = settings.deny.as_deref();
+    pub(super) fn filter(self) -> Option<AddressFilter> {
+        let Self { deny, allow_files, deny_files, .. } = self;
+        let allow = self.allow.or(allow_files.first().map(|_| &[][..]));
         let allowed = allow.unwrap_or_default().iter().map(|network| (network.canonical(), true));
         let denied = deny.unwrap_or_default().iter().map(|network| (network.canonical(), false));
         let mut networks: Vec<_> = denied.chain(allowed).collect();
@@ -87,49 +119,43 @@ impl AddressFilter {
             && deny_files.is_empty()
             && allows_family([0u8; 4].into())
             && allows_family([0u8; 16].into());
-        (!is_open).then(|| Self {
+        (!is_open).then(|| AddressFilter {
             networks,
             allows_others: allow.is_none(),
-            allow_files: allow_files.clone(),
-            deny_files: deny_files.clone(),
+            allow_files: allow_files.to_vec(),
+            deny_files: deny_files.to_vec(),
         })
     }
+}
 
+impl AddressFilter {
     /// Returns the networks of `allow`.
     pub fn allowed(&self) -> impl Iterator<Item = &Network> {
         self.networks.iter().filter(|it| it.1).map(|it| &it.0)
     }
 
-    fn denied(&self) -> impl Iterator<Item = &Network> {
+    /// Returns the networks of `deny`.
+    pub fn denied(&self) -> impl Iterator<Item = &Network> {
         self.networks.iter().filter(|it| !it.1).map(|it| &it.0)
     }
 
-    fn has_deny_list(&self) -> bool {
+    /// Whether clients that no list names are refused.
+    pub fn has_allow_list(&self) -> bool {
+        !self.allows_others
+    }
+
+    pub fn has_deny_list(&self) -> bool {
         self.denied().next().is_some() || !self.deny_files.is_empty()
     }
 
-    /// Returns a key of `outer` that refuses clients whom this deny list may admit. Networks that
-    /// `allow` singles out are admitted on purpose.
-    fn lifted_key(&self, outer: &Self) -> Option<&'static str> {
-        let is_family = |network: &&Network| network.prefix_length() == 0;
-        let admits_others = self.allows_others && self.denied().filter(is_family).count() < 2;
-        let may_admit_any = admits_others || !self.allow_files.is_empty();
-        let is_lifted = |network: &Network| {
-            let rule = self.networks.iter().find(|it| it.0.covers(network));
-            rule.map_or(may_admit_any, |(wider, is_allowed)| *is_allowed && wider != network)
-        };
-        if !self.has_deny_list() || !(may_admit_any || self.allowed().next().is_some()) {
-            None
-        } else if admits_others
-            && !outer.allows_others
-            && outer.allowed().filter(is_family).count() < 2
-        {
-            Some(if outer.allow_files.is_empty() { "allow" } else { "allow-file" })
-        } else if outer.deny_files.iter().any(|file| !self.deny_files.contains(file)) {
-            Some("deny-file")
-        } else {
-            outer.denied().any(is_lifted).then_some("deny")
-        }
+    /// Returns the deny list, if there is one. The allow list then only makes exceptions to it.
+    pub fn deny_list(&self) -> Option<Self> {
+        self.has_deny_list().then(|| Self { allows_others: true, ..self.clone() })
+    }
+
+    /// Whether `other` has these lists, or only their deny list.
+    pub fn implies(&self, other: &Self) -> bool {
+        self == other || self.deny_list().as_ref() == Some(other)
     }
 
     /// `allowed` and `denied` are the lengths of the longest prefixes that match in the files.
@@ -227,7 +253,7 @@ mod tests {
     }
 
     fn filter(keys: &str) -> Option<AddressFilter> {
-        AccessRules::from_settings(&parse(keys).unwrap().sites[0]).addresses
+        AccessRules::from_settings(&parse(keys).unwrap().sites[0]).addresses.pop()
     }
 
     #[test]
@@ -248,6 +274,44 @@ mod tests {
         for open in ["", "deny = []", "allow = ['0.0.0.0/0', '::/0']"] {
             assert_eq!(filter(open), None, "{open}");
         }
+    }
+
+    #[test]
+    fn deny_lists_accumulate_and_keep_an_allow_list() {
+        let office = "allow = ['10.1.0.0/16']";
+        let excepted = "allow = ['10.1.0.0/16', '10.1.9.1']\ndeny = ['10.1.9.0/24']";
+        let clients = ["10.1.0.1", "10.1.9.1", "10.1.9.2", "192.0.2.1"];
+        for (outer, inner, expected) in [
+            (office, "deny = ['10.1.9.0/24']", [true, false, false, false]),
+            (office, "allow = ['192.0.2.0/24']", [false, false, false, true]),
+            ("deny = ['10.1.9.0/24']", office, [true, false, false, false]),
+            ("deny = ['10.1.9.0/24']", "allow = ['10.1.9.1']", [false; 4]),
+            ("deny = ['10.1.9.1']", "deny = ['10.1.9.2']", [true, false, false, true]),
+            (excepted, "allow = ['0.0.0.0/0']", [true, true, false, true]),
+            (excepted, "deny = []", [true; 4]),
+            (excepted, "deny = []\nallow = ['10.1.9.2']", [false, false, true, false]),
+        ] {
+            let route = "[[route]]\nsite = 'a.example'\npath = '/a'";
+            for keys in [
+                format!("{inner}\n{route}\nhsts = 'off'\n[site-defaults]\n{outer}"),
+                format!("{route}\n{inner}\n[site-defaults]\n{outer}"),
+                format!("{outer}\n{route}\n{inner}"),
+            ] {
+                let config = parse(&keys).unwrap();
+                let filters = config.route_rules[0].apply(&config.sites[0]).addresses();
+                let allows = |client: &str| {
+                    filters.iter().all(|it| it.allows(client.parse().unwrap(), None, None))
+                };
+                assert_eq!(clients.map(allows), expected, "{keys}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_files_of_the_defaults_are_watched_beside_those_of_a_site() {
+        let config = parse("deny-file = '/a'\n[site-defaults]\nallow-file = '/b'").unwrap();
+        let files: Vec<_> = config.files().collect();
+        assert!(files.contains(&"/a".into()) && files.contains(&"/b".into()), "{files:?}");
     }
 
     #[test]

@@ -37,6 +37,14 @@ pub struct UpstreamName(Box<str>);
 #[error("{0:?} is not a valid upstream name: use 1 to 64 lower-case letters, digits, '-' and '_'")]
 pub struct InvalidUpstreamName(String);
 
+impl Destination {
+    /// Whether this is a fixed response that can have a body.
+    pub(super) fn takes_body(&self) -> bool {
+        let Self::Respond(status) = self else { return false };
+        !matches!(status.as_u16(), 204 | 205 | 304)
+    }
+}
+
 impl UpstreamName {
     /// Returns the name of the implicit upstream created when `to` is a URL. It is empty, so no
     /// configured name can collide with it.

@@ -73,7 +73,8 @@ macro_rules! http_settings {
         #[serde(default, deserialize_with = "access::networks")]
         allow: [] Option<Vec<Network>> => [] Option<Vec<Network>>, replace_optional;
 
-        /// Networks whose clients get 403. The most specific network of `allow` and `deny` decides.
+        /// Networks whose clients get 403, besides inherited ones. A more specific network in the
+        /// same table's `allow` is an exception. An empty list lifts all inherited address lists.
         #[serde(default, deserialize_with = "access::networks")]
         deny: [] Option<Vec<Network>> => [] Option<Vec<Network>>, replace_optional;
 

@@ -49,9 +49,15 @@ impl Network {
         self.length <= other.length && self.contains(other.address)
     }
 
+    /// Returns the addresses that both networks contain, if there are any.
+    pub fn intersection(&self, other: &Self) -> Option<Self> {
+        let [one, other] = [self.canonical(), other.canonical()];
+        if one.covers(&other) { Some(other) } else { other.covers(&one).then_some(one) }
+    }
+
     /// Converts a network of IPv4-mapped addresses, which [`Self::contains`] would never match, to
     /// IPv4.
-    pub(super) fn canonical(&self) -> Self {
+    pub fn canonical(&self) -> Self {
         match (self.address.to_canonical(), self.length.checked_sub(96)) {
             (address @ IpAddr::V4(_), Some(length)) => Self { address, length },
             _ => *self,

@@ -1,10 +1,13 @@
 //! The `[[route]]` tables.
 
+mod combination;
 mod conditions;
+pub(super) mod nesting;
 mod order;
 pub(super) mod overlaps;
 mod path;
 mod rewriting;
+mod role;
 pub(super) mod unreachable;
 
 use std::collections::{HashMap, HashSet};
@@ -14,6 +17,7 @@ use http::header::STRICT_TRANSPORT_SECURITY;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
+pub use combination::{Addition, Additions, Combination, Matches, Rank};
 pub use conditions::{
     ClientCondition, HeaderCondition, MethodCondition, PairCondition, Pattern, Scheme,
     ValueCondition,
@@ -21,8 +25,10 @@ pub use conditions::{
 pub use order::RouteOrder;
 pub use path::PathMatch;
 pub use path::RoutePath;
+pub use role::{Restriction, Role};
 
 use super::Config;
+use super::access::{AddressFilter, AddressLists};
 use super::destination::Destination;
 use super::headers;
 use super::host::HostPattern;
@@ -30,11 +36,12 @@ use super::http_settings::prelude::*;
 use super::site::SiteSettings;
 use super::traces::Share;
 use super::violation::Violation;
+use nesting::Nesting;
 
 http_settings! {
 override_struct,
-/// `[[route]]`: the destination and settings for some requests of a site. Keys that it does not set
-/// are inherited from the site.
+/// `[[route]]`: the destination, restrictions or settings for some requests of a site. The other
+/// matching routes and the site provide the rest.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct RouteRule {
@@ -68,8 +75,8 @@ pub struct RouteRule {
     /// Whether `suffix` and `pattern` ignore case.
     #[serde(default)]
     ignore_case: bool,
-    /// Whether routes with `suffix` or `pattern` are skipped if this is the longest matching
-    /// prefix. By default they are skipped only where they would lift this route's restrictions.
+    /// Whether routes with `suffix` or `pattern` are skipped below this prefix. By default, it
+    /// precedes them only if it refuses requests or has its own access control.
     pub skip_patterns: Option<bool>,
     /// A regular expression for decoded paths that the route skips.
     pub except_pattern: Option<Pattern>,
@@ -99,7 +106,7 @@ pub struct RouteRule {
     pub match_clients: Vec<ClientCondition>,
     /// The scheme that the client must use.
     pub scheme: Option<Scheme>,
-    /// Where these requests go. Defaults to the site's `to`.
+    /// Where these requests go. Defaults to the `to` of the next matching route, or of the site.
     pub to: Option<Destination>,
     /// Whether `to` was written with a final slash. It affects only warnings.
     #[serde(skip)]
@@ -162,12 +169,28 @@ impl RouteRule {
             && self.except_pattern.is_none())
     }
 
-    /// Whether the route replaces the site's `allow` and `deny`.
-    pub(super) fn sets_addresses(&self) -> bool {
-        self.allow.is_some()
-            || self.deny.is_some()
-            || !self.allow_files.is_empty()
-            || !self.deny_files.is_empty()
+    /// Whether the route has `suffix` or `pattern`.
+    fn has_pattern(&self) -> bool {
+        self.pattern.is_some() || !self.suffix.is_empty()
+    }
+
+    fn has_pattern_of(&self, other: &Self) -> bool {
+        (&self.pattern, &self.suffix, self.ignore_case)
+            == (&other.pattern, &other.suffix, other.ignore_case)
+    }
+
+    fn lists(&self) -> AddressLists<'_> {
+        AddressLists {
+            allow: self.allow.as_deref(),
+            deny: self.deny.as_deref(),
+            allow_files: &self.allow_files,
+            deny_files: &self.deny_files,
+        }
+    }
+
+    /// Returns the route's own `allow` and `deny`, unless they admit everybody.
+    pub fn address_filter(&self) -> Option<AddressFilter> {
+        self.lists().filter()
     }
 
     /// Returns `suffix` or `pattern` as a regular expression.
@@ -186,8 +209,8 @@ impl RouteRule {
         compiled.cloned().or_else(|| self.regex()?.parse().ok())
     }
 
-    /// Returns the settings for the requests of this route: the site's, with the route's keys in
-    /// their place. For many routes, pass [`SiteSettings::for_routes`].
+    /// Returns the settings of a site with the route's keys in their place. For many routes, pass
+    /// [`SiteSettings::for_routes`].
     pub fn apply(&self, site: &SiteSettings) -> SiteSettings {
         let mut settings = site.clone();
         if let Some(to) = &self.to {
@@ -196,7 +219,8 @@ impl RouteRule {
             settings.fallback = None;
             settings.try_files.clear();
         }
-        if self.sets_addresses() {
+        if self.lists().are_set() {
+            settings.outer_addresses = self.lists().keep(site.addresses());
             settings.allow = None;
             settings.deny = None;
             settings.allow_files.clear();
@@ -238,7 +262,7 @@ impl RouteRule {
     }
 
     /// Returns a warning if `path` or `suffix` is in the syntax of another router.
-    pub(super) fn syntax_warning(&self) -> Option<String> {
+    fn syntax_warning(&self) -> Option<String> {
         let path = self.path();
         if path::has_placeholder(path) || self.suffix.iter().any(|it| path::has_placeholder(it)) {
             return Some(format!(
@@ -288,7 +312,7 @@ impl RouteRule {
 
     /// Returns the reason why the route's keys contradict each other, if they do.
     fn violation(&self) -> Option<&'static str> {
-        let has_pattern = self.pattern.is_some() || !self.suffix.is_empty();
+        let has_pattern = self.has_pattern();
         let is_exact = self.path_match == PathMatch::Exact;
         Some(if self.path.is_none() && !has_pattern {
             "it needs `path`, `suffix` or `pattern`; path = \"/\" matches every request"
@@ -315,12 +339,67 @@ impl RouteRule {
             return self.rewriting_violation();
         })
     }
+
+    /// Returns the reason why the settings contradict every destination that the route can have.
+    /// `others` are the destinations of the site's routes.
+    fn settings_violation(
+        &self,
+        mut settings: SiteSettings,
+        others: &[&Destination],
+    ) -> Option<&'static str> {
+        let reason = settings.violation()?;
+        if self.to.is_none() && settings.route_order == RouteOrder::Nginx {
+            for &to in others {
+                settings.to = to.clone();
+                settings.body = self.body.clone();
+                settings.fallback = self.fallback.clone();
+                settings.try_files.clear();
+                self.bind_captures(&mut settings);
+                settings.violation()?;
+            }
+        }
+        Some(reason)
+    }
+
+    /// Returns an error if the route can't have the effect that it was written for.
+    fn futility(&self, site: &SiteSettings) -> Option<String> {
+        if !self.states_anything() {
+            return Some(format!(
+                "{}: it changes nothing, because the routes around it still apply: remove it, or \
+                 state what differs, like to = \"http://127.0.0.1:3000\"",
+                self.name()
+            ));
+        }
+        let warning = self.syntax_warning()?;
+        Role::new(self, &self.apply(site), site)
+            .protects()
+            .then(|| format!("{warning}. As it is written, requests would bypass its restrictions"))
+    }
+}
+
+impl SiteSettings {
+    /// Returns these settings with the keys of several routes. A later route overrides an earlier
+    /// one. Restrictions don't combine in this way: see [`Combination`].
+    pub fn with_routes<'a>(&self, rules: impl Iterator<Item = &'a RouteRule>) -> Self {
+        let mut settings = rules.fold(self.clone(), |settings, rule| rule.apply(&settings));
+        // A route without `to` may have set these for another destination.
+        if !matches!(settings.to, Destination::Files(_)) {
+            settings.fallback = None;
+            settings.try_files.clear();
+        }
+        if !settings.to.takes_body() {
+            settings.body = None;
+        }
+        settings
+    }
 }
 
 /// Checks constraints between routes and sites.
 pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     let by_host = config.sites_by_host();
     let sites: Vec<_> = config.sites.iter().map(SiteSettings::for_routes).collect();
+    let of_routes = |(_, rules): (_, Vec<_>)| one_of_each_kind(&rules);
+    let destinations: Vec<_> = config.sites_with_routes().map(of_routes).collect();
     let mut seen = HashSet::new();
     for (index, route) in config.route_rules.iter().enumerate() {
         let mut owners = route.owners(&by_host, &sites);
@@ -343,14 +422,33 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
                     .violation()
                     .or_else(|| route.order_violation(site, &settings))
                     .or(is_duplicate.then_some("this path of the site has a route already"))
-                    .or_else(|| settings.violation())
+                    .or_else(|| route.settings_violation(settings, &destinations[owner]))
             }
         };
         if let Some(reason) = reason {
             return Err(Violation::at_table("route", index, format!("{}: {reason}", route.name())));
         }
     }
+    // Listed routes don't combine, and so a bare one has an effect.
+    for (site, (_, rules)) in sites.iter().zip(config.sites_with_routes()) {
+        let rules = if site.route_order == RouteOrder::Nginx { &rules[..] } else { &[] };
+        let nesting = Nesting::new(site, rules);
+        for (position, &rule) in rules.iter().enumerate() {
+            let refusal = nesting.refusal(position).filter(|refusal| !refusal.is_temporary);
+            if let Some(message) = refusal.map(|it| it.message).or_else(|| rule.futility(site)) {
+                let index = config.route_rules.element_offset(rule).unwrap_or_default();
+                return Err(Violation::at_table("route", index, message));
+            }
+        }
+    }
     Ok(())
+}
+
+/// Returns a directory and a fixed response with a body among the destinations of these routes.
+fn one_of_each_kind<'a>(rules: &[&'a RouteRule]) -> Vec<&'a Destination> {
+    let all = || rules.iter().filter_map(|rule| rule.to.as_ref());
+    let files = all().find(|to| matches!(to, Destination::Files(_)));
+    files.into_iter().chain(all().find(|to| to.takes_body())).collect()
 }
 
 /// Puts the simple routes before all others, except in listed sites. Such a route then wins over
@@ -405,12 +503,26 @@ mod tests {
     #[test]
     fn simple_routes_come_first() {
         let first = |keys: &str| {
-            let prefix = "path = '/a'\nmatch = 'prefix'\n[[route]]\nsite = 'a.example'";
+            let prefix =
+                "path = '/a'\nmatch = 'prefix'\nhsts = 'off'\n[[route]]\nsite = 'a.example'";
             let config = parse(&format!("{prefix}\npath = '/a'\nto = 'http://c/'\n{keys}"));
             config.unwrap().route_rules[0].path_match
         };
         assert_eq!(first("strip-prefix = true"), PathMatch::Segments);
         assert_eq!(first("hsts = 'off'"), PathMatch::Prefix);
+    }
+
+    #[test]
+    fn settings_may_be_meant_for_the_destination_of_another_route() {
+        let inner = "[[route]]\nsite = 'a.example'\npath = '/a/b'";
+        for (to, key) in [
+            ("files:/srv", "fallback = '/index.html'"),
+            ("files:/srv", "try-files = ['$uri.html']"),
+            ("respond:200", "body = 'a'"),
+        ] {
+            parse(&format!("path = '/a'\nto = '{to}'\n{inner}\n{key}")).unwrap();
+            parse(&format!("path = '/a'\nto = 'http://c'\n{inner}\n{key}")).unwrap_err();
+        }
     }
 
     #[test]
@@ -431,6 +543,13 @@ mod tests {
             ("path = '/'\nto = 'respond:204'\nbody = 'a'", "can't have a body"),
             ("path = '/'\nto = 'respond:101'", "200 to 599"),
             ("path = '/'\nto = 'nowhere'", "no [[upstream]] named"),
+            ("path = '/a'", "changes nothing"),
+            ("path = '/a'\nmethods = ['PUT']", "changes nothing"),
+            ("path = '/admin/*'\nbasic-auth = '/p'", "write path = \"/admin/\""),
+            ("path = '/admin/*'\nto = 'respond:403'", "write path = \"/admin/\""),
+            ("path = '/login*'\nrate-limits = [{ rate = '1/s' }]", "match = \"prefix\""),
+            ("path = '/users/{id}'\nallow = ['::1']", "use `pattern`"),
+            ("suffix = ['*.pdf']\ndeny = ['::1']", "a suffix like"),
         ] {
             let error = parse(keys).unwrap_err();
             assert!(error.contains(expected), "{keys}: {error}");

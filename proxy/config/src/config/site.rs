@@ -7,14 +7,14 @@ use std::sync::LazyLock;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
-use super::access::AccessRules;
+use super::access::{AccessRules, AddressFilter, AddressLists};
 use super::acme::SiteAcmeSettings;
 use super::certificate::CertificateSource;
 use super::destination::Destination;
 use super::files;
 use super::host::{self, HostPattern};
 use super::http_settings::prelude::*;
-use super::route::RouteOrder;
+use super::route::{Additions, RouteOrder};
 use super::stream::StreamOptions;
 use super::tls::{ClientAuth, MinTls};
 
@@ -75,6 +75,9 @@ pub struct SiteSettings {
     #[serde(default, deserialize_with = "client_names")]
     #[schemars(length(min = 1))]
     pub client_names: Vec<String>,
+    /// The address lists of the enclosing tables that apply besides `allow` and `deny`.
+    #[serde(skip)]
+    pub outer_addresses: Vec<AddressFilter>,
     /// Whether this site is the `tls.default-site`.
     #[serde(skip)]
     pub is_default: bool,
@@ -92,11 +95,13 @@ pub struct SiteSettings {
 
 /// The settings that keep requests from their destination. Paths are checked more strictly if the
 /// parts of a site differ in them.
-#[derive(Debug, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Restrictions {
     /// Whether every request gets a fixed error response.
     pub refuses: bool,
     pub access: AccessRules,
+    /// The access control that other routes add.
+    pub additions: Additions,
 }
 
 /// The settings that decide where a request goes and in what form, besides [`Restrictions`] and
@@ -184,7 +189,28 @@ impl SiteSettings {
         Restrictions {
             refuses: self.refuses_all_requests(),
             access: AccessRules::from_settings(self),
+            additions: Additions::default(),
         }
+    }
+
+    pub(super) fn lists(&self) -> AddressLists<'_> {
+        AddressLists {
+            allow: self.allow.as_deref(),
+            deny: self.deny.as_deref(),
+            allow_files: &self.allow_files,
+            deny_files: &self.deny_files,
+        }
+    }
+
+    /// Returns all address lists that a client must pass, the outermost first.
+    pub(super) fn addresses(&self) -> Vec<AddressFilter> {
+        let mut all = self.outer_addresses.clone();
+        if let Some(own) = self.lists().filter() {
+            // A table that repeats the lists around it has the same restrictions.
+            all.retain(|outer| !own.implies(outer));
+            all.push(own);
+        }
+        all
     }
 
     pub fn handling(&self) -> Handling {
@@ -220,12 +246,6 @@ impl SiteSettings {
         matches!(self.to, Destination::Respond(status) if status.as_u16() >= 400)
     }
 
-    /// Whether the destination is a fixed response that can have a body.
-    pub(super) fn takes_body(&self) -> bool {
-        let Destination::Respond(status) = self.to else { return false };
-        !matches!(status.as_u16(), 204 | 205 | 304)
-    }
-
     /// Returns the reason why keys that a route can also set contradict each other, if they do.
     pub(super) fn violation(&self) -> Option<&'static str> {
         if self.fallback.is_some() && !matches!(self.to, Destination::Files(_)) {
@@ -240,7 +260,7 @@ impl SiteSettings {
             return Some(reason);
         }
         match self.to {
-            _ if self.body.is_none() || self.takes_body() => None,
+            _ if self.body.is_none() || self.to.takes_body() => None,
             Destination::Respond(_) => Some("a response with this status can't have a body"),
             _ => Some("body needs a fixed response, like to = \"respond:200\""),
         }

@@ -38,7 +38,7 @@ impl SiteDefaults {
     }
 
     /// Returns the settings of a site that has none of its own.
-    pub(super) fn settings(&self) -> SiteSettings {
+    fn settings(&self) -> SiteSettings {
         let mut site =
             SiteSettings::new(Vec::new(), Vec::new(), Destination::Files(PathBuf::new()));
         self.override_keys(&mut site, |_| false);
@@ -64,13 +64,14 @@ impl SiteDefaults {
             &headers::names(&site.add_request_headers, &site.remove_request_headers)
                 .chain(headers::names(&site.append_request_headers, &[])),
         );
-        if ["allow", "deny", "allow-file", "deny-file"].into_iter().any(is_set) {
+        if site.lists().are_set() {
+            site.outer_addresses = site.lists().keep(self.settings().addresses());
             defaults.allow = None;
             defaults.deny = None;
             defaults.allow_files.clear();
             defaults.deny_files.clear();
         }
-        if !site.takes_body() {
+        if !site.to.takes_body() {
             defaults.body = None;
         }
         if !matches!(site.to, Destination::Files(_)) {

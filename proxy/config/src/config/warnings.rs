@@ -1,5 +1,6 @@
 //! Warnings about settings that are valid but probably unintended.
 
+use super::route::nesting::Nesting;
 use super::{
     Config, Destination, Scheme, SiteSettings, access, dropped_headers, ineffective, route, stream,
 };
@@ -14,15 +15,17 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
         let site = &site.for_routes();
         warnings.extend(site_warnings(site, site.has_tls()));
         warnings.extend(access::warnings(site, &routes, config));
-        warnings.extend(route::overlaps::warnings(site, &routes));
+        let nesting = Nesting::new(site, &routes);
+        warnings.extend(route::overlaps::warnings(site, &routes, &nesting));
         let has_load_balancers = !config.proxy.accept_forwarded_from.is_empty();
         warnings.extend(route::unreachable::warnings(site, &routes, has_load_balancers));
         warnings.extend(dropped_headers::warnings(config, site, &routes));
-        for route in routes {
+        for (index, route) in routes.iter().enumerate() {
+            warnings.extend(nesting.refusal(index).map(|refusal| refusal.message));
             warnings.extend(route.warning());
             warnings.extend(route.preflight_warning());
             let serves_https = site.has_tls() && route.scheme != Some(Scheme::Http);
-            let settings = route.apply(site);
+            let settings = nesting.settings(index);
             warnings.extend(site_warnings(&settings, serves_https));
             warnings.extend(ineffective::strip_prefix_warning(route, &settings));
             warnings.extend(ineffective::trailing_slash_warning(route));
@@ -141,7 +144,8 @@ mod tests {
             (&format!("path = '/ab'|path = '/a', match = 'prefix'|{maintenance}"), ""),
             (&format!("path = '/a/b'|{maintenance}, methods = ['PUT']"), ""),
         ] {
-            assert_warning(&format!("to = 'http://b'|{routes}"), expected);
+            let routes = routes.replace('|', ", hsts = 'off'|");
+            assert_warning(&format!("to = 'http://b'|{routes}, hsts = 'off'"), expected);
         }
         let listed = "to = 'http://b', route-order = 'listed'";
         assert_warning(&format!("{listed}|path = '/'|path = '/a'"), "takes all its requests");
@@ -157,12 +161,9 @@ mod tests {
         for (tables, expected) in [
             (format!("{files}, index = ['index.php']{php}"), "/index.php is never sent"),
             (format!("{files}, index = ['index.php'], fallback = 'http://b'{php}"), ""),
-            (format!("{files}{php}|path = '/a.php', match = 'exact', hsts = 'off'"), "sends none"),
+            (format!("{files}{php}|path = '/a.php', match = 'exact', hsts = 'off'"), ""),
             (format!("{files}{php}|path = '/admin', allow = []"), ""),
-            (
-                format!("{files}|path = '/a', to = 'http://b'|path = '/a/b', allow = []"),
-                "sends none",
-            ),
+            (format!("{files}|path = '/a', to = 'http://b'|path = '/a/b', allow = []"), ""),
             (format!("{files}|path = '/a', to = 'http://b'|path = '/a/b', hsts = 'off'"), ""),
             (format!("{admin}|path = '/en', strip-prefix = true"), "on the same upstream"),
             (format!("{admin}|pattern = '^/v1/(.*)', rewrite-uri = '/$1'"), "on the same upstream"),
@@ -174,7 +175,7 @@ mod tests {
             (format!("{admin}|pattern = '^/n/([0-9]+)$', rewrite-uri = '/$1.html'"), ""),
             (format!("{admin}|path = '/en', rewrite = '/'|path = '/en/admin', allow = []"), ""),
             ("to = 'http://b', allow = []|path = '/a', rewrite = '/', deny = []".into(), "every"),
-            (format!("{files}|pattern = '^/admin/', allow = []{php}"), "sends none"),
+            (format!("{files}|pattern = '^/admin/', allow = []{php}"), ""),
         ] {
             assert_warning(&tables, expected);
         }

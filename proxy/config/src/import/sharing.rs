@@ -162,20 +162,6 @@ pub(super) fn share(members: &mut [Member], parent: Parent, budget: &Budget) -> 
     shared
 }
 
-/// Returns the keys by which a route states the check with `key` that it inherits from `site`.
-pub(super) fn inherited_check(site: &Keys, key: &'static str) -> Keys {
-    let Some((keys, _, reset)) = ACCESS.iter().find(|(keys, ..)| keys.contains(&key)) else {
-        return Keys::default();
-    };
-    let mut check = site.select(keys);
-    if check.is_empty()
-        && let Some(value) = reset.constant()
-    {
-        check.set(key, value);
-    }
-    check
-}
-
 /// Shares the value of `leader`, or else the value that saves the most lines.
 fn share_setting(
     members: &mut [Member],

@@ -7,8 +7,8 @@ use http::uri::PathAndQuery;
 use http::{Method, Response};
 
 use crate::config::{
-    Balance, ClientAuth, Config, Destination, Fallback, Limits, LogTarget, Places, Redirect,
-    RouteRule, SiteSettings, UpstreamSettings,
+    Balance, ClientAuth, Config, Destination, Fallback, Limits, LogTarget, Places, Plain, Redirect,
+    Restriction, RouteRule, SiteSettings, UpstreamSettings,
 };
 use crate::files::Located;
 use crate::http::headers::{self, RequestHead};
@@ -16,7 +16,7 @@ use crate::http::respond::{self, ForwardError};
 use crate::http::variables::RequestInfo;
 use crate::sites::Site;
 use crate::sites::resolution::{AccessCheck, Answer, Resolution};
-use crate::sites::routes::{OtherPath, PathKind, RouteEntry};
+use crate::sites::routes::{OtherPath, PathKind, RouteEntry, main_route};
 
 /// The output for one request.
 pub(super) struct Report<'a> {
@@ -75,6 +75,13 @@ impl<'a> Report<'a> {
             resolution.as_ref().map_or(!self.site.plain.site_serves(), Resolution::needs_tls);
         if is_plain && (needs_tls || !self.site.plain.serves_any()) {
             self.add("check", "plain: redirected to HTTPS");
+            let route = resolution.as_ref().ok().and_then(Resolution::route);
+            if let Some(index) = route.and_then(|route| self.redirecting_route(route)) {
+                self.add(
+                    "why",
+                    format_args!("{} has plain = \"redirect\"", self.owner(Some(index))),
+                );
+            }
             let status = Redirect::permanent_status(&head.method);
             self.refusal.get_or_insert(format!("{status}: the same URL with https"));
         } else if is_plain {
@@ -84,11 +91,10 @@ impl<'a> Report<'a> {
             Ok(resolution) => {
                 self.add_limits(&resolution, &head, &config.limits);
                 let preflight = resolution.preflight(&head);
-                for check in resolution.access_checks(&head.uri) {
-                    self.add_addresses(&check);
-                    if preflight.is_none() {
-                        self.add_logins(&check, &head).await;
-                    }
+                let checks = resolution.access_checks(&head.uri);
+                checks.iter().for_each(|check| self.add_addresses(check));
+                for check in checks.iter().filter(|_| preflight.is_none()) {
+                    self.add_logins(check, &head).await;
                 }
                 self.add_log(resolution.access_log(), config);
                 if let Some(cors) = &resolution.response_policy().cors {
@@ -134,15 +140,26 @@ impl<'a> Report<'a> {
         self.add_path(path, remark, other.entry);
     }
 
+    /// Adds the route that wins for a path, and then the others that apply to it.
     fn add_path(&mut self, path: &str, remark: &str, route: Option<&RouteEntry>) {
-        let place = match self.rule(route).map(|rule| self.places.route(rule)) {
-            None | Some("") => String::new(),
-            Some(place) => format!(" ({place})"),
-        };
-        self.add("path", format_args!("{path}{remark}: {}{place}", owner(route)));
-        for error in route.iter().flat_map(|route| &route.dropped_protections) {
-            self.add("error", format_args!("{error}; until then, the route answers 503"));
+        let main = main_route(route);
+        self.add("path", format_args!("{path}{remark}: {}", self.placed(main)));
+        let Some(route) = route else { return };
+        let mut named = Vec::from_iter(main);
+        let layers = route.combination.layers.iter().rev().copied();
+        for index in layers.chain(route.combination.members()) {
+            if !named.contains(&index) {
+                named.push(index);
+                self.add("with", self.placed(Some(index)));
+            }
         }
+    }
+
+    fn redirecting_route(&self, route: &RouteEntry) -> Option<usize> {
+        let added = route.combination.additions.restrictions.iter();
+        let added = added.filter(|it| it.kind == Restriction::Tls).map(|it| it.route);
+        let mut routes = route.combination.winner.into_iter().chain(added);
+        routes.find(|&index| self.rules[index].plain == Some(Plain::Redirect))
     }
 
     fn add_limits(&mut self, resolution: &Resolution<'_>, head: &RequestHead, limits: &Limits) {
@@ -158,9 +175,10 @@ impl<'a> Report<'a> {
                 self.add("check", format_args!("{}: {verdict}", limiter.name));
             }
         }
-        for route in resolution.limiting_routes() {
-            if let Some(rate) = self.rule(route).and_then(|rule| rule.max_requests) {
-                self.add("check", format_args!("max-requests of {}: {rate}", owner(route)));
+        for route in resolution.layers() {
+            if let Some(rate) = self.rules[route.index].max_requests {
+                let owner = self.owner(Some(route.index));
+                self.add("check", format_args!("max-requests of {owner}: {rate}"));
             }
         }
         if let Some(rate) = self.settings.max_requests {
@@ -168,7 +186,16 @@ impl<'a> Report<'a> {
         }
         let limit = resolution.body_limit();
         if limit < u64::MAX {
-            self.add("check", format_args!("body-bytes: {limit}"));
+            let has_limit = |route: &&RouteEntry| {
+                self.rules[route.index].body_bytes.is_some_and(|size| size as u64 == limit)
+            };
+            match resolution.layers().filter(has_limit).last() {
+                Some(route) => {
+                    let owner = self.owner(Some(route.index));
+                    self.add("check", format_args!("body-bytes of {owner}: {limit}"));
+                }
+                None => self.add("check", format_args!("body-bytes: {limit}")),
+            }
         }
         let length = head.headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
         if length.is_some_and(|length: u64| length > limit) {
@@ -210,32 +237,42 @@ impl<'a> Report<'a> {
 
     fn add_addresses(&mut self, check: &AccessCheck<'_>) {
         let address = self.info.connection.remote.ip();
-        let result = check.access.check_address(address).map(|()| "passed");
-        if let Some(filter) = &check.access.addresses {
-            for found in filter.matches(address) {
+        if let Err(error @ ForwardError::NoAddressFile) = check.access.check_address(address) {
+            let owner = self.owner(check.owner);
+            return self
+                .add_check(format_args!("allow and deny of {owner}"), Err::<&str, _>(error));
+        }
+        for lists in &check.access.addresses {
+            for found in lists.matches(address) {
                 self.add("check", found);
             }
-        }
-        if check.access.addresses.is_some() || result.is_err() {
-            self.add_check(format_args!("allow and deny of {}", owner(check.route)), result);
+            let has_lists = |rule: &RouteRule| {
+                rule.address_filter().is_some_and(|it| it.implies(lists.filter()))
+            };
+            let owner = self.owner_if(check.owner, has_lists);
+            let result = if lists.allows(address) { Ok("passed") } else { Err(lists.refusal()) };
+            self.add_check(format_args!("allow and deny of {owner}"), result);
         }
     }
 
     async fn add_logins(&mut self, check: &AccessCheck<'_>, head: &RequestHead) {
-        let owner = owner(check.route);
         let info = self.info;
         let address = info.connection.remote.ip();
         if check.access.exempts(address) {
+            let exemption = check.route.and_then(|route| route.combination.additions.exemption);
+            let owner = self.owner_if(exemption.or(check.owner), |it| it.auth_exempt.is_some());
             return self.add("check", format_args!("auth-exempt of {owner}: no login is needed"));
         }
         if let Some(basic_auth) = &check.access.basic_auth {
             let user = basic_auth.check(&head.headers, address).await;
             let result = user.map(|user| _ = info.user.set(user)).map(|()| "passed");
+            let owner = self.owner_if(check.owner, |rule| rule.basic_auth.is_some());
             self.add_check(format_args!("basic-auth of {owner}"), result);
         }
         if check.access.forward_auth.is_some() {
             let target = check.canonical_authority(info).and_then(|_| check.canonical_target());
             let result = target.map(|target| format!("asked about {target}"));
+            let owner = self.owner_if(check.owner, |rule| rule.forward_auth.is_some());
             self.add_check(format_args!("forward-auth of {owner}"), result);
         }
     }
@@ -253,11 +290,8 @@ impl<'a> Report<'a> {
     fn add_ambiguity(&mut self, error: &ForwardError) {
         let ForwardError::Ambiguous(ambiguity) = error else { return };
         for (path, route) in &ambiguity.readings {
-            self.add_path(
-                &String::from_utf8_lossy(path),
-                ", one reading",
-                self.site.routes.entry(*route),
-            );
+            let path = String::from_utf8_lossy(path);
+            self.add("path", format_args!("{path}, one reading: {}", self.placed(*route)));
         }
         self.add("why", ambiguity.reason);
     }
@@ -274,8 +308,16 @@ impl<'a> Report<'a> {
         head: RequestHead,
         config: &Config,
     ) -> String {
-        let rule = self.rule(resolution.route());
-        let settings = rule.map_or_else(|| self.settings.clone(), |rule| rule.apply(self.settings));
+        let rules = self.rules;
+        let combination = resolution.route().map(|it| it.combination.clone()).unwrap_or_default();
+        let settings = self.settings.with_routes(combination.layers.iter().map(|&it| &*rules[it]));
+        let rule = combination.rewriter.map(|index| rules[index]);
+        if resolution.route().is_some() {
+            self.add(
+                "from",
+                format_args!("{} has the destination", self.owner(combination.destination)),
+            );
+        }
         let target = resolution.rewritten().or(head.uri.path_and_query());
         let target = target.map_or("/", PathAndQuery::as_str).to_owned();
         let policy = resolution.response_policy();
@@ -324,9 +366,25 @@ impl<'a> Report<'a> {
         }
     }
 
-    fn rule(&self, route: Option<&RouteEntry>) -> Option<&'a RouteRule> {
-        let rules = self.rules;
-        Some(rules[self.site.routes.index_of(route?)?])
+    /// Returns the name of the route at an index, or else of the site.
+    fn owner(&self, route: Option<usize>) -> String {
+        match route {
+            Some(index) => format!("route {}", self.site.routes.entry(index).name()),
+            None => "the site".to_owned(),
+        }
+    }
+
+    /// Like [`Self::owner`], for a key that the route has from the site unless it `states` it.
+    fn owner_if(&self, route: Option<usize>, states: impl Fn(&RouteRule) -> bool) -> String {
+        self.owner(route.filter(|&index| states(self.rules[index])))
+    }
+
+    /// Like [`Self::owner`], with the file and line of a route.
+    fn placed(&self, route: Option<usize>) -> String {
+        match route.map(|index| self.places.route(self.rules[index])) {
+            None | Some("") => self.owner(route),
+            Some(place) => format!("{} ({place})", self.owner(route)),
+        }
     }
 }
 
@@ -334,10 +392,6 @@ impl<'a> Report<'a> {
 pub(super) fn line(label: &str, text: impl Display) -> String {
     let text = keycore_files::printable(&text.to_string());
     format!("{label:<8}{text}\n")
-}
-
-fn owner(route: Option<&RouteEntry>) -> String {
-    route.map_or_else(|| "the site".to_owned(), |route| format!("route {}", route.name()))
 }
 
 /// Returns the status of a response, with its `Location`.
@@ -360,13 +414,29 @@ mod tests {
     }
 
     #[test]
-    fn a_route_that_omits_a_protection_is_shown_with_its_error() {
-        let keys = "to = 'http://b'\n[[route]]\nsite = 'a'\npath = '/admin'\nallow = []\n\
-                    [[route]]\nsite = 'a'\npath = '/admin/upload'\nbody-bytes = '1GiB'";
-        let text = explain(keys, "/admin/upload");
-        assert!(text.contains("\nerror   route /admin/upload of a takes requests from "), "{text}");
-        assert!(text.contains("\nanswer  503 "), "{text}");
-        assert!(!explain(keys, "/admin").contains("\nerror "));
+    fn each_check_and_the_destination_are_shown_with_their_route() {
+        let routes = [
+            "path = '/api'\nto = 'http://c'\nstrip-prefix = true\ndeny = ['10.1.9.0/24']",
+            "path = '/api/admin'\nallow = ['192.0.2.0/24']",
+            "suffix = ['.pdf']\nforward-auth = 'http://d/auth'",
+            "path = '/api/admin/upload'\nbody-bytes = '1KiB'",
+        ];
+        let routes = routes.map(|keys| format!("[[route]]\nsite = 'a'\n{keys}\n")).concat();
+        let keys = format!("to = 'http://b'\ndeny = ['10.2.0.0/16']\n{routes}");
+        let text = explain(&keys, "/api/admin/upload/a.pdf");
+        let expected = "\
+            path    /api/admin/upload/a.pdf: route /api/admin (configuration:12)\n\
+            with    route /api/admin/upload (configuration:20)\n\
+            with    route (?:\\.pdf)$ (configuration:16)\n\
+            with    route /api (configuration:6)\n\
+            check   body-bytes of route /api/admin/upload: 1024\n\
+            check   allow and deny of route /api: passed\n\
+            check   allow and deny of the site: passed\n\
+            check   allow and deny of route /api/admin: passed\n\
+            check   forward-auth of route (?:\\.pdf)$: asked about /api/admin/upload/a.pdf\n\
+            from    route /api has the destination\n\
+            to      upstream http://c, for /admin/upload/a.pdf\n";
+        assert!(text.contains(expected), "{text}");
     }
 
     #[test]

@@ -398,9 +398,6 @@ fn warnings(reloader: &Reloader) -> Vec<String> {
 /// Describes the sites that are not served as configured, unless they only wait for an order.
 fn site_errors(reloader: &Reloader) -> Option<String> {
     let generation = reloader.generation();
-    if let Some(finding) = generation.closed_routes().next() {
-        return Some(format!("reloaded, but with an error: {finding}"));
-    }
     let config = reloader.configuration();
     let failure = |name: &str| {
         let site = config.sites.iter().find(|site| site.name() == name)?;

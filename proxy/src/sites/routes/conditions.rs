@@ -12,10 +12,9 @@ use http::request::Parts;
 use http::{HeaderName, HeaderValue};
 use percent_encoding::percent_decode;
 
-use super::entry::RouteEntry;
 use crate::config::{
-    ClientCondition, HeaderCondition, MethodCondition, PairCondition, Pattern, Restrictions,
-    RouteRule, Scheme, ValueCondition, Variable,
+    ClientCondition, HeaderCondition, MethodCondition, PairCondition, Pattern, RouteRule, Scheme,
+    ValueCondition, Variable,
 };
 use crate::header_name::FoldedName;
 use crate::http::authority::host_and_port;
@@ -23,7 +22,7 @@ use crate::http::headers::{is_connection_specific, is_same_name, joined, tokens}
 use crate::http::{path, variables};
 
 /// The conditions of a route, all of which must hold.
-#[derive(PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct Conditions {
     methods: Vec<MethodCondition>,
     headers: Vec<HeaderCondition>,
@@ -32,6 +31,15 @@ pub(super) struct Conditions {
     uri: Vec<ValueCondition>,
     clients: Vec<ClientCondition>,
     scheme: Option<Scheme>,
+}
+
+/// The most that a client could gain by avoiding a route.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Protection {
+    None,
+    Limited,
+    /// The route refuses requests, or has access control.
+    Restricted,
 }
 
 /// Whether a request meets the conditions of a route.
@@ -84,8 +92,8 @@ impl Conditions {
         !self.clients.is_empty() || self.scheme.is_some()
     }
 
-    /// Compares a request with these conditions, which are those of `entry`.
-    pub(super) fn acceptance(&self, entry: &RouteEntry, request: &Parts) -> Acceptance {
+    /// Compares a request with these conditions, which are those of a route with this protection.
+    pub(super) fn acceptance(&self, protection: Protection, request: &Parts) -> Acceptance {
         let methods = self.methods.iter().map(|it| (it.matches(&request.method), it.is_negated));
         let mut method = Results::new(is_selected(methods));
         if method.fails
@@ -98,7 +106,8 @@ impl Conditions {
         if !method.may_hold || (self.needs_peer() && !self.accepts_peer(request)) {
             return Acceptance::certain(false);
         }
-        let headers = self.headers.iter().map(|it| compare_header(it, entry.is_guarded(), request));
+        let is_guarded = protection != Protection::None;
+        let headers = self.headers.iter().map(|it| compare_header(it, is_guarded, request));
         let query = self.query.iter().map(|condition| compare_query(condition, request));
         let cookies = self.cookies.iter().map(|condition| compare_cookie(condition, request));
         let uri = self.uri.iter().map(|condition| compare_uri(condition, request));
@@ -110,7 +119,7 @@ impl Conditions {
             all.fails |= one.fails;
             all.may_fail |= one.may_fail;
         }
-        let is_accepted = !all.fails || entry.restrictions != Restrictions::default();
+        let is_accepted = !all.fails || protection == Protection::Restricted;
         Acceptance { is_accepted, is_ambiguous: all.may_fail }
     }
 

@@ -1,4 +1,5 @@
-//! One route: the requests that it matches, and how it rewrites their paths.
+//! One route or a combination of routes: the requests that it matches, and how it rewrites their
+//! paths.
 
 use std::borrow::Cow;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -7,9 +8,12 @@ use std::sync::Arc;
 
 use http::HeaderValue;
 
+use super::combiner::AddedAccess;
 use super::conditions::Conditions;
 use crate::access::AccessControl;
-use crate::config::{Handling, PathMatch, Pattern, Restrictions, RouteRule, Template};
+use crate::config::{
+    Combination, Handling, PathMatch, Pattern, Restrictions, Role, RouteRule, Template,
+};
 use crate::http::path::{self, Budget, Interpretations};
 use crate::http::policy::HttpPolicy;
 use crate::per_worker::{PerWorker, copy_value};
@@ -28,9 +32,13 @@ pub(crate) struct Route {
     pub(crate) rewrite: Option<Box<str>>,
 }
 
-/// A [`Route`] with its conditions and settings.
+/// A [`Route`] with its conditions and settings, as they apply where no other route matches, or a
+/// combination of several routes.
 pub(crate) struct RouteEntry {
     pub(crate) route: Route,
+    /// The position in the configuration of the route that has this path and selector.
+    pub(crate) index: usize,
+    pub(crate) combination: Combination,
     pub(super) selector: Selector,
     /// The replacement for the whole path.
     pub(super) rewrite_uri: Option<Template>,
@@ -39,31 +47,40 @@ pub(crate) struct RouteEntry {
     pub(super) restrictions: Restrictions,
     /// `None` if the route agrees with no other one.
     pub(in crate::sites) handling: Option<Arc<Handling>>,
-    /// Whether the route has no `to` of its own.
+    /// Whether the destination is the site's.
     pub(super) inherits_destination: bool,
+    /// See [`Role::only_sends`].
+    pub(super) only_sends: bool,
+    /// See [`Role::is_exception`].
+    pub(super) is_exception: bool,
+    /// Whether the route has `skip-patterns = true`.
+    pub(super) skips_patterns: bool,
+    /// Whether it has `auth-exempt`, which may narrow that of another route.
+    states_exemption: bool,
     /// Replaces the site's policy.
     pub(crate) policy: Option<HttpPolicy>,
     /// The route's checks, including those that it inherits from the site.
     pub(crate) access: Option<Box<AccessControl>>,
-    /// The errors for the checks of other routes that it omits. If there is one, it answers 503.
-    pub(crate) dropped_protections: Box<[String]>,
+    pub(crate) added_access: Box<[AddedAccess]>,
+    /// Whether it has `match-clients`, but the addresses of clients are not known.
+    pub(in crate::sites) matches_unknown_clients: bool,
     /// Whether requests without TLS are served instead of redirected.
     pub(in crate::sites) serves_plain: bool,
-    /// Applies in addition to the site's rate limit.
+    /// Applies in addition to the site's rate limit. A combination has those of its layers instead.
     pub(crate) max_requests: Option<Arc<SharedBucket>>,
     /// Replaces the site's `rate-limits`.
     pub(in crate::sites) rate_limits: Option<Box<[RateLimiter]>>,
     /// The maximum length of a request's body in bytes, whether inherited or not.
     pub(in crate::sites) body_limit: u64,
-    /// Whether `body_limit` is lower than the site's.
-    pub(in crate::sites) lowers_body_limit: bool,
+    /// Whether it may limit requests more than its site does.
+    pub(in crate::sites) has_limits: bool,
     /// The value of `X-Forwarded-Prefix`, if the route strips its prefix.
     pub(crate) forwarded_prefix: Option<HeaderValue>,
     prefix_copies: PerWorker<HeaderValue>,
 }
 
 /// The conditions of a route, apart from its path.
-#[derive(Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub(super) struct Selector {
     pub(super) path_match: PathMatch,
     /// Whether the configuration sets `path`, which is optional for a route with a pattern.
@@ -83,7 +100,13 @@ impl RouteEntry {
         Self::with_selector(route, Selector::default())
     }
 
-    pub(crate) fn from_rule(route: Route, rule: &RouteRule, restrictions: Restrictions) -> Self {
+    /// `index` is the position of the route in the configuration.
+    pub(crate) fn from_rule(
+        route: Route,
+        (index, rule): (usize, &RouteRule),
+        role: &Role,
+        restrictions: Restrictions,
+    ) -> Self {
         let selector = Selector {
             path_match: rule.path_match,
             has_path: rule.has_path(),
@@ -97,10 +120,25 @@ impl RouteEntry {
         // The route of the new path decides.
         let restrictions = if rule.reroute { Restrictions::default() } else { restrictions };
         Self {
+            index,
+            combination: Combination::of_one(index, role),
             restrictions,
             rewrite_uri: rule.rewrite_uri(),
             inherits_destination: rule.to.is_none(),
+            only_sends: role.only_sends(),
+            is_exception: role.is_exception(),
+            skips_patterns: rule.skip_patterns == Some(true),
+            states_exemption: rule.auth_exempt.is_some(),
             ..Self::with_selector(route, selector)
+        }
+    }
+
+    /// Returns an entry that selects and rewrites like this one, and has no settings yet.
+    pub(super) fn for_combination(&self, route: Route) -> Self {
+        Self {
+            index: self.index,
+            rewrite_uri: self.rewrite_uri.clone(),
+            ..Self::with_selector(route, self.selector.clone())
         }
     }
 
@@ -115,20 +153,27 @@ impl RouteEntry {
                 .filter(|_| is_stripped),
             prefix_copies: PerWorker::default(),
             route,
+            index: 0,
+            combination: Combination::default(),
             selector,
             rewrite_uri: None,
             keeps_slashes: false,
             restrictions: Restrictions::default(),
             handling: None,
             inherits_destination: false,
+            only_sends: true,
+            is_exception: true,
+            skips_patterns: false,
+            states_exemption: false,
             policy: None,
             access: None,
-            dropped_protections: Box::default(),
+            added_access: Box::default(),
+            matches_unknown_clients: false,
             serves_plain: false,
             max_requests: None,
             rate_limits: None,
             body_limit: u64::MAX,
-            lowers_body_limit: false,
+            has_limits: false,
         }
     }
 
@@ -137,14 +182,23 @@ impl RouteEntry {
         BuildHasherDefault::<DefaultHasher>::default().hash_one((&self.route.path, &self.selector))
     }
 
-    /// Whether the route may limit requests more than its site does.
-    pub(super) fn has_limits(&self) -> bool {
-        self.max_requests.is_some() || self.rate_limits.is_some() || self.lowers_body_limit
+    /// Whether some route has won. Otherwise routes only adjust the site's settings.
+    pub(super) fn has_winner(&self) -> bool {
+        self.combination.winner.is_some()
+    }
+
+    /// Whether the winner is a route with `reroute`, which has no checks.
+    pub(super) fn only_reroutes(&self) -> bool {
+        self.selector.reroutes && self.combination.winner == self.combination.destination
+    }
+
+    pub(super) fn needs_tls(&self) -> bool {
+        !self.serves_plain && !self.only_reroutes()
     }
 
     /// Whether a client could gain something by avoiding the route.
     pub(super) fn is_guarded(&self) -> bool {
-        self.restrictions != Restrictions::default() || self.has_limits()
+        self.restrictions != Restrictions::default() || self.has_limits || self.states_exemption
     }
 
     /// Whether the route only sends requests elsewhere, ahead of the route for their path.
@@ -155,6 +209,17 @@ impl RouteEntry {
     /// Returns the route's pattern, or else its path, for messages.
     pub(crate) fn name(&self) -> &str {
         self.selector.regex.as_deref().unwrap_or(&self.route.path)
+    }
+
+    /// Whether one of the checks is that of an authentication service.
+    pub(super) fn asks_service(&self) -> bool {
+        self.restrictions.access.service.is_some()
+            || self.added_access.iter().any(|added| added.access.forward_auth.is_some())
+    }
+
+    /// Whether the route decides where or under which path its requests are sent.
+    pub(super) fn claims_path(&self) -> bool {
+        !self.inherits_destination || self.rewrites()
     }
 
     /// Whether the route changes the path in any way.

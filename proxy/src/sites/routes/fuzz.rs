@@ -7,12 +7,10 @@ use std::sync::LazyLock;
 use http::{Request, Uri};
 use percent_encoding::percent_decode;
 
-use super::{PathAction, Route, RouteEntry, Routes, Selection};
-use crate::config::Config;
+use super::{HeldEntries, PathAction, Routes, Selection, main_route};
 use crate::fuzz_target::Target;
 use crate::http::path;
-use crate::sites::Upstream;
-use crate::upstream::ServerGroup;
+use crate::sites::build::routes_of;
 
 /// The input is a request target.
 pub const PATH: Target = Target {
@@ -36,10 +34,12 @@ const CONFIG: &str = "
         { site = 'a.example', path = '/secret', to = 'respond:403' },
         { site = 'a.example', path = '/status', match = 'exact', to = 'respond:403' },
         { site = 'a.example', suffix = ['.bak'], to = 'respond:403' },
-        { site = 'a.example', pattern = '^/cron/[a-z]+$', allow = ['192.0.2.0/24'] },
-        { site = 'a.example', path = '/staff', except-pattern = '^/staff/open$', allow = [] },
+        { site = 'a.example', pattern = '^/cron/[a-z]+$', allow = ['::1'], to = 'http://d' },
+        { site = 'a.example', path = '/staff', except-pattern = '^/staff/open$', allow = [],
+          to = 'http://e' },
         { site = 'a.example', path = '/api', strip-prefix = true, to = 'http://c' },
-        { site = 'a.example', pattern = '^/user/([^/]+)/(.*)', rewrite-uri = '/u/$1/p/$2?a=$2?' },
+        { site = 'a.example', pattern = '^/user/([^/]+)/(.*)', rewrite-uri = '/u/$1/p/$2?a=$2?',
+          to = 'http://f' },
         { site = 'a.example', path = '/api/admin', to = 'respond:403' },
         { site = 'a.example', pattern = '^/moved/x(.*)', rewrite-uri = '$1', reroute = true },
     ]";
@@ -47,19 +47,7 @@ const CONFIG: &str = "
 const STRIPPED_ROUTE: usize = 5;
 const CAPTURING_ROUTE: usize = 6;
 
-static ROUTES: LazyLock<Routes> = LazyLock::new(|| {
-    // `Config::parse` would change the order of the routes.
-    let config: Config = toml::from_str(CONFIG).expect("the configuration is valid");
-    let site = &config.sites[0];
-    let entries = config.route_rules.iter().map(|rule| {
-        let upstream = Upstream::Http(ServerGroup::empty());
-        let rewrite = rule.rewrite().map(Into::into);
-        let route = Route { path: rule.path().into(), upstream, rewrite };
-        RouteEntry::from_rule(route, rule, rule.apply(site).restrictions())
-    });
-    Routes::from_entries(entries.collect(), site.restrictions(), u64::MAX)
-        .expect("the patterns are valid")
-});
+static ROUTES: LazyLock<Routes> = LazyLock::new(|| routes_of(CONFIG));
 
 fn check(bytes: &[u8], _: usize) -> bool {
     let Some(uri) = Uri::try_from(bytes).ok().filter(|_| bytes.starts_with(b"/")) else {
@@ -76,14 +64,14 @@ fn check(bytes: &[u8], _: usize) -> bool {
         assert_eq!(readings(raw), BTreeSet::from([raw.as_bytes().to_vec()]));
     }
 
-    let Ok(Selection { entry, path, .. }) = ROUTES.find(&request) else {
+    let held = HeldEntries::default();
+    let Ok(Selection { entry, path, .. }) = ROUTES.find(&request, &held) else {
         let is_ordinary = raw.bytes().all(|byte| byte == b'/' || byte.is_ascii_lowercase());
         let may_loop = raw.matches("moved/x").count() > 5;
         assert!(!is_ordinary || raw.contains("//") || raw.ends_with('/') || may_loop, "{raw}");
         return false;
     };
-    let is_selected = |other: &RouteEntry| entry.is_some_and(|entry| std::ptr::eq(entry, other));
-    let selected = ROUTES.entries.iter().position(is_selected);
+    let selected = main_route(entry);
     let (uri, path) = match path {
         PathAction::Reroute(rerouted) => *rerouted,
         path => (request.uri.clone(), path),
@@ -92,7 +80,7 @@ fn check(bytes: &[u8], _: usize) -> bool {
         assert!(!target.query().unwrap_or_default().contains(['&', ';', '+']), "{raw}: {target}");
     }
     let forwarded = match &path {
-        _ if ROUTES.restrictions(selected).refuses => return false,
+        _ if ROUTES.restrictions_of(entry).refuses => return false,
         PathAction::Redirect(_) => return false,
         PathAction::Reroute(_) => unreachable!("{raw} has nested actions"),
         PathAction::Keep => uri.path(),

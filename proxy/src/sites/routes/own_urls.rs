@@ -3,13 +3,15 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::ptr;
 
 use http::Uri;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 use super::conditions::Acceptance;
-use super::{INVALID, Lookup, OtherPath, PathAction, PathKind, Reading, RouteEntry, Routes, Stage};
+use super::{
+    HeldEntries, INVALID, Lookup, OtherPath, PathAction, PathKind, Reading, RouteEntry, Routes,
+    Stage,
+};
 use crate::config::Restrictions;
 use crate::files::Candidate;
 use crate::http::headers::RequestHead;
@@ -24,6 +26,7 @@ pub(super) const ENCODED: &AsciiSet =
 /// A file that would answer a request for the route `origin`.
 struct FileRequest<'a, 'r> {
     routes: &'a Routes,
+    held: &'a HeldEntries,
     origin: Option<&'a RouteEntry>,
     file: Candidate<'r>,
     request: &'r RequestHead,
@@ -53,30 +56,29 @@ impl Routes {
         origin: Option<&'a RouteEntry>,
         file: Candidate<'_>,
         request: &RequestHead,
+        held: &'a HeldEntries,
     ) -> Result<Vec<OtherPath<'a>>, ForwardError> {
-        FileRequest { routes: self, origin, file, request }.own_urls()
+        FileRequest { routes: self, held, origin, file, request }.own_urls()
     }
 
     /// Whether a decoded path matches the path and the pattern of a route, whichever route wins.
     fn covers(&self, entry: &RouteEntry, path: &[u8]) -> bool {
-        let is_entry = |index: usize| ptr::eq(&self.entries[index], entry);
         entry.matches_path(path)
             && (entry.selector.regex.is_none()
                 || self.are_listed()
-                || self.patterns.matching(path).into_iter().any(is_entry))
+                || self.patterns.matching(path).contains(&entry.index))
     }
 }
 
 impl<'a> FileRequest<'a, '_> {
     fn own_urls(&self) -> Result<Vec<OtherPath<'a>>, ForwardError> {
-        let Self { routes, origin, file, request } = *self;
+        let Self { routes, origin, file, request, .. } = *self;
         let is_rewritten = file.is_tried || origin.is_some_and(RouteEntry::rewrites);
-        let path = [b"/", file.path].concat();
         if !is_rewritten && !file.is_page {
-            let hidden = self.hidden_route(origin, &path, request);
-            return Ok(hidden.map(|entry| withheld(Some(entry), request)).into_iter().collect());
+            return Ok(Vec::new());
         }
 
+        let path = [b"/", file.path].concat();
         let location = file.root.join(OsStr::from_bytes(file.path));
         let mut urls = Vec::new();
         let extended = origin.filter(|_| file.is_page).and_then(|origin| {
@@ -110,17 +112,16 @@ impl<'a> FileRequest<'a, '_> {
             let entry = selection.entry;
             let restrictions = routes.restrictions_of(entry);
             let is_own = is_served || routes.root_of(entry) == Some(file.root);
-            let is_restricted = entry.is_some() && *restrictions != Restrictions::default();
+            let is_restricted = entry.is_some_and(RouteEntry::has_winner)
+                && *restrictions != Restrictions::default();
             let is_rerouted = matches!(selection.path, PathAction::Reroute(_));
             if is_own && !restrictions.refuses && (is_rerouted || !self.may_send(entry, &location))
             {
-                found.push(withheld(entry, &head));
+                found.push(OtherPath { entry, kind: PathKind::Withheld(head.uri.clone()) });
             } else if is_own || (is_chosen && is_restricted) {
                 let is_alias = file.is_tried || (is_rewritten && url.root.is_some());
                 let kind = PathKind::File { uri: head.uri.clone(), is_alias };
                 found.push(OtherPath { entry, kind });
-                let hidden = self.hidden_route(entry, &url.path, &head).filter(|_| is_own);
-                found.extend(hidden.map(|hidden| withheld(Some(hidden), &head)));
             } else {
                 continue;
             }
@@ -132,16 +133,15 @@ impl<'a> FileRequest<'a, '_> {
     /// Returns a lookup for one of the file's URLs. Routes that divert requests are skipped, so
     /// that `/a.html` may redirect to `/a`, but not for a script, whose source would be sent.
     fn lookup<'h>(&self, path: &[u8], head: &'h RequestHead) -> Lookup<'a, 'h> {
-        let Self { routes, origin, .. } = *self;
+        let Self { routes, held, origin, .. } = *self;
+        let lookup = Lookup::new(routes, held, head);
         if !routes.are_listed() && is_script(path) {
-            return Lookup::new(routes, head);
+            return lookup;
         }
-        let lookup = Lookup::at_stage(routes, head, Stage::Check);
+        let lookup = Lookup { stage: Stage::Check, ..lookup };
         // The request has been drawn for this route's share, and for no earlier one.
-        if let Some(index) =
-            origin.filter(|_| routes.are_listed()).and_then(|it| routes.index_of(it))
-        {
-            lookup.acceptances.borrow_mut().insert(index, Acceptance::certain(true));
+        if let Some(origin) = origin.filter(|_| routes.are_listed()) {
+            lookup.acceptances.borrow_mut().insert(origin.index, Acceptance::certain(true));
         }
         lookup
     }
@@ -157,7 +157,7 @@ impl<'a> FileRequest<'a, '_> {
         };
         routes.root_of(None) == Some(root)
             || (origin.and_then(RouteEntry::unmapped_root) == Some(root) && is_covered())
-            || lookup.route_among(&Reading::new(&url.path), has_root).is_some()
+            || lookup.route_among(&Reading::new(&url.path), &has_root).is_some()
     }
 
     /// Whether the route of an own URL has no other destination than the file at `location`.
@@ -170,42 +170,6 @@ impl<'a> FileRequest<'a, '_> {
             None => handler.redirects() && self.file.is_page && !is_script(self.file.path),
         }
     }
-
-    /// Returns the route that would forward a request for `path`, if `winner` takes it and only
-    /// inherits the site's files.
-    fn hidden_route(
-        &self,
-        winner: Option<&RouteEntry>,
-        path: &[u8],
-        head: &RequestHead,
-    ) -> Option<&'a RouteEntry> {
-        let routes = self.routes;
-        let may_hide = |entry: &RouteEntry| {
-            entry.inherits_destination
-                && entry.route.upstream.root().is_some()
-                && !entry.selector.reroutes
-                && entry.selector.skip_patterns != Some(true)
-                && (is_script(path) || (!entry.rewrites() && routes.has_own_access(entry)))
-        };
-        winner.filter(|winner| may_hide(winner))?;
-        let lookup = self.lookup(path, head);
-        let remains = |index: usize| {
-            let entry = &routes.entries[index];
-            // A fixed response or a redirect does not make a forwarded script a static file.
-            let has_content = entry.selector.reroutes
-                || routes.forwards(Some(entry))
-                || entry.route.upstream.root().is_some();
-            has_content && !may_hide(entry) && lookup.acceptance(index).is_accepted
-        };
-        let reading = Reading::new(path);
-        let next = lookup.route_among(&reading, remains)?;
-        let entry = &routes.entries[lookup.skipped_pattern(next, &reading).unwrap_or(next)];
-        (entry.selector.reroutes || routes.forwards(Some(entry))).then_some(entry)
-    }
-}
-
-fn withheld<'a>(entry: Option<&'a RouteEntry>, head: &RequestHead) -> OtherPath<'a> {
-    OtherPath { entry, kind: PathKind::Withheld(head.uri.clone()) }
 }
 
 /// Returns a copy of a request with another decoded path.

@@ -57,8 +57,7 @@ impl<'a> Lookup<'a, '_> {
         uri.path_and_query = Some(entry.new_target(self.request)?);
         let mut request = self.request.clone();
         variables::replace_uri(&mut request, Uri::from_parts(uri).map_err(|_| INVALID)?);
-        let mut selection =
-            Lookup::at_stage(self.routes, &request, Stage::Rerouted(count)).select()?;
+        let mut selection = self.at_stage(&request, Stage::Rerouted(count)).select()?;
         if !matches!(selection.path, PathAction::Reroute(_)) {
             selection.path = PathAction::Reroute(Box::new((request.uri, selection.path)));
         }

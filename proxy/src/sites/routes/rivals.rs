@@ -7,7 +7,10 @@ use percent_encoding::percent_encode;
 use super::conditions::Acceptance;
 use super::own_urls::ENCODED;
 use super::restricted::RestrictedRoutes;
-use super::{Lookup, OtherPath, PathAction, PathKind, Reading, Selection, is_same_route};
+use super::{
+    Lookup, OtherPath, PathAction, PathKind, Purpose, Reading, RouteEntry, Selection,
+    is_same_route, main_route,
+};
 use crate::config::{Handling, Restrictions};
 use crate::http::path::{self, Budget, Interpretations, TooManyInterpretations};
 use crate::http::respond::ForwardError;
@@ -20,7 +23,7 @@ impl<'a> Lookup<'a, '_> {
     pub(super) fn add_rivals(
         &self,
         mut selection: Selection<'a>,
-        selected: Option<usize>,
+        selected: Option<&'a RouteEntry>,
         is_rerouted: bool,
         normalized: &Reading<'_>,
         budget: &Budget,
@@ -28,8 +31,11 @@ impl<'a> Lookup<'a, '_> {
         let routes = self.routes;
         let is_upload =
             selection.entry.is_some_and(|entry| entry.body_limit > routes.site_body_limit);
-        let restricted =
-            if is_upload { &routes.restricted_for_uploads } else { &routes.restricted };
+        let restricted = match self.purpose {
+            Purpose::Plain => &routes.redirecting,
+            Purpose::Serve if is_upload => &routes.restricted_for_uploads,
+            Purpose::Serve => &routes.restricted,
+        };
         let Some(restricted) = restricted else { return Ok(selection) };
 
         let mut interpretations = Interpretations::unnormalized(self.request.uri.path(), budget)?;
@@ -42,11 +48,17 @@ impl<'a> Lookup<'a, '_> {
         }
         for interpretation in interpretations.iter() {
             for rival in self.rivals(restricted, selected, normalized, interpretation, budget)? {
-                if rival == selected || (is_rerouted && rival.is_none()) {
+                if is_same_route(rival, selected) {
                     continue;
                 }
-                if routes.restrictions(rival).refuses {
-                    return Ok(Selection::new(routes.entry(rival), PathAction::Keep));
+                if is_rerouted && !rival.is_some_and(RouteEntry::has_winner) {
+                    if rival.is_some_and(|entry| entry.has_limits) {
+                        selection.add_reading(rival);
+                    }
+                    continue;
+                }
+                if self.restrictions(rival).refuses {
+                    return Ok(Selection::new(rival, PathAction::Keep));
                 }
                 self.add_rival(
                     &mut selection,
@@ -67,14 +79,13 @@ impl<'a> Lookup<'a, '_> {
     pub(super) fn add_rival(
         &self,
         selection: &mut Selection<'a>,
-        (selected, normalized): (Option<usize>, &[u8]),
-        (rival, path): (Option<usize>, &[u8]),
+        (selected, normalized): (Option<&'a RouteEntry>, &[u8]),
+        (entry, path): (Option<&'a RouteEntry>, &[u8]),
     ) -> Result<(), ForwardError> {
         let routes = self.routes;
-        let entry = routes.entry(rival);
-        let restrictions = routes.restrictions(rival);
+        let restrictions = self.restrictions(entry);
         let is_enforced = |entry| {
-            let enforced = routes.restrictions_of(entry);
+            let enforced = self.restrictions(entry);
             enforced == restrictions || enforced.refuses
         };
         if *restrictions == Restrictions::default() || selection.enforced().any(is_enforced) {
@@ -86,19 +97,21 @@ impl<'a> Lookup<'a, '_> {
             both.is_some_and(|(one, other)| one.has_other_identity(other))
         };
         let is_alike = !matches!(selection.path, PathAction::Reroute(_))
-            && self.agree(selected, rival, path)
+            && self.agree(selected, entry, path)
             && !selection.others.iter().any(has_other_identity);
-        let uri = match restrictions.access.service {
-            _ if !is_alike => None,
-            Some(_) => self.literal_uri(rival, path),
-            None => Some(self.request.uri.clone()),
+        let uri = if !is_alike {
+            None
+        } else if entry.map_or(restrictions.access.service.is_some(), RouteEntry::asks_service) {
+            self.literal_uri(entry.and_then(|entry| entry.combination.winner), path)
+        } else {
+            Some(self.request.uri.clone())
         };
         let Some(uri) = uri else {
             let reason = "an upstream that ignores case, parameters or encoding could bypass the \
                           second route's access control";
             return Err(ForwardError::ambiguous(reason)
-                .with_reading(normalized, selected)
-                .with_reading(path, rival));
+                .with_reading(normalized, main_route(selected))
+                .with_reading(path, main_route(entry)));
         };
         let is_known = |other: &OtherPath<'_>| {
             is_same_route(other.entry, entry)
@@ -112,24 +125,36 @@ impl<'a> Lookup<'a, '_> {
 
     /// Like [`super::Routes::agree`]. If `other` only serves files, `selected` must be the next
     /// route for `path`: `/api/..;/a.js` must not reach the upstream through a route for `/api`.
-    pub(super) fn agree(&self, selected: Option<usize>, other: Option<usize>, path: &[u8]) -> bool {
+    pub(super) fn agree(
+        &self,
+        selected: Option<&'a RouteEntry>,
+        other: Option<&'a RouteEntry>,
+        path: &[u8],
+    ) -> bool {
         let routes = self.routes;
         let has_only_files =
-            |index| routes.handling_of(routes.entry(index)).is_some_and(Handling::has_only_files);
+            |entry| routes.handling_of(entry).is_some_and(Handling::has_only_files);
         if !routes.agree(selected, other, path) {
             return false;
         }
         if has_only_files(selected) || !has_only_files(other) {
             return true;
         }
-        let remains = |index| !has_only_files(Some(index)) && self.acceptance(index).is_accepted;
-        self.route_among(&Reading::new(path), remains) == selected
+        let remains = |index| {
+            let entry = routes.entry(index);
+            (entry.inherits_destination || !has_only_files(Some(entry)))
+                && self.acceptance(index).is_accepted
+        };
+        let next = self.route_among(&Reading::new(path), &remains);
+        let winner = |entry: Option<&RouteEntry>| entry?.combination.winner;
+        is_same_route(next, selected)
+            || (winner(next) == winner(selected) && routes.agree(selected, next, path))
     }
 
     /// Returns a URI that spells `path` as `route` does, since the rules of an authentication
     /// service for `/admin` may not cover `/Admin`.
     fn literal_uri(&self, route: Option<usize>, path: &[u8]) -> Option<Uri> {
-        let own = self.routes.entry(route).map_or("/", |entry| &entry.route.path).as_bytes();
+        let own = route.map_or("/", |index| &self.routes.entry(index).route.path).as_bytes();
         let parts = path.split_at_checked(own.len()).filter(|it| it.0.eq_ignore_ascii_case(own));
         let (_, rest) = parts?;
         let mut spellings =
@@ -145,30 +170,32 @@ impl<'a> Lookup<'a, '_> {
     fn rivals(
         &self,
         restricted: &RestrictedRoutes,
-        selected: Option<usize>,
+        selected: Option<&'a RouteEntry>,
         normalized: &Reading<'_>,
         interpretation: &[u8],
         budget: &Budget,
-    ) -> Result<Vec<Option<usize>>, TooManyInterpretations> {
+    ) -> Result<Vec<Option<&'a RouteEntry>>, TooManyInterpretations> {
         let routes = self.routes;
         let mut rivals = Vec::new();
         // Adds the winner for a reading, and the routes that match it leniently. A route that
         // matches both it and `decided` literally has already lost on precedence.
-        let mut add = |reading: &Reading<'_>, winner: Option<usize>, decided: &Reading<'_>| {
-            rivals.extend(Some(winner).filter(|&winner| winner != selected));
-            if winner.is_some_and(|winner| self.acceptance(winner).is_ambiguous) {
-                let is_certain = |index| self.acceptance(index) == Acceptance::certain(true);
-                rivals.push(self.owner_among(reading, selected, is_certain));
+        let mut add = |reading: &Reading<'_>, owner, decided: &Reading<'_>| {
+            if !is_same_route(owner, selected) {
+                rivals.push(owner);
             }
-            if let Some(winner) = winner.filter(|&it| routes.entries[it].selector.except.is_some())
-            {
+            let members = || owner.into_iter().flat_map(|it: &RouteEntry| it.combination.members());
+            if members().any(|index| self.acceptance(index).is_ambiguous) {
+                let is_certain = |index| self.acceptance(index) == Acceptance::certain(true);
+                rivals.push(self.route_among(reading, &self.owning(selected, is_certain)));
+            }
+            if members().any(|index| routes.entries[index].selector.except.is_some()) {
                 let excepted = restricted.excepting(reading.path, budget)?;
-                if excepted.contains(&winner) {
+                if members().any(|index| excepted.contains(&index)) {
                     let remains = |it| !excepted.contains(&it) && self.acceptance(it).is_accepted;
-                    rivals.push(self.owner_among(reading, selected, remains));
+                    rivals.push(self.route_among(reading, &self.owning(selected, remains)));
                 }
             }
-            if reading.path == decided.path && self.is_named_by(winner, reading) {
+            if reading.path == decided.path && self.is_named_by(owner, reading) {
                 return Ok(());
             }
             for index in restricted.matching(reading.path, budget)? {
@@ -178,7 +205,10 @@ impl<'a> Lookup<'a, '_> {
                 let Acceptance { is_accepted, is_ambiguous } = self.acceptance(index);
                 let has_lost = || routes.matches(index, decided) && routes.matches(index, reading);
                 let is_rival = if is_accepted { !has_lost() } else { is_ambiguous };
-                rivals.extend(is_rival.then_some(Some(index)));
+                if is_rival {
+                    let others = self.owning(selected, |it| self.acceptance(it).is_accepted);
+                    rivals.push(Some(self.route_with(index, reading, &others)));
+                }
             }
             Ok::<_, TooManyInterpretations>(())
         };
@@ -192,7 +222,7 @@ impl<'a> Lookup<'a, '_> {
         for script in path::scripts(interpretation) {
             budget.charge_comparison(script)?;
             let script = &Reading::new(script);
-            if !selected.is_some_and(|selected| self.is_below_script(selected, script)) {
+            if !self.exceptions(selected).any(|entry| self.is_below_script(entry, script)) {
                 add(script, self.owner_of(script, selected), script)?;
             }
         }
@@ -201,35 +231,48 @@ impl<'a> Lookup<'a, '_> {
 
     /// Returns the route whose restrictions protect a path on the upstream. A route that would have
     /// diverted the request has none to offer.
-    pub(super) fn owner_of(&self, reading: &Reading<'_>, selected: Option<usize>) -> Option<usize> {
-        self.owner_among(reading, selected, |index| self.acceptance(index).is_accepted)
-    }
-
-    /// Like [`Self::owner_of`], among the routes that `is_candidate` accepts.
-    fn owner_among(
+    pub(super) fn owner_of(
         &self,
         reading: &Reading<'_>,
-        selected: Option<usize>,
+        selected: Option<&'a RouteEntry>,
+    ) -> Option<&'a RouteEntry> {
+        self.route_among(reading, &self.owning(selected, |it| self.acceptance(it).is_accepted))
+    }
+
+    /// Limits `is_candidate` to the routes that [`Self::owner_of`] considers.
+    fn owning(
+        &self,
+        selected: Option<&'a RouteEntry>,
         is_candidate: impl Fn(usize) -> bool,
-    ) -> Option<usize> {
-        self.route_among(reading, |index| {
-            (Some(index) == selected || !self.routes.entries[index].diverts())
+    ) -> impl Fn(usize) -> bool {
+        let destination = selected.and_then(|entry| entry.combination.destination);
+        move |index| {
+            (Some(index) == destination || !self.routes.entries[index].diverts())
                 && is_candidate(index)
-        })
+        }
+    }
+
+    /// Returns the winner and the destination's route, if they are meant as exceptions. Other routes
+    /// must not spare a request any check.
+    fn exceptions(&self, route: Option<&'a RouteEntry>) -> impl Iterator<Item = &'a RouteEntry> {
+        let routes = self.routes;
+        let indexes = route.map(|it| [it.combination.winner, it.combination.destination]);
+        let entries = indexes.into_iter().flatten().flatten().map(|index| routes.entry(index));
+        entries.filter(|entry| entry.is_exception)
     }
 
     /// Whether a route is configured for exactly this spelling of a path, and is certain to win.
-    fn is_named_by(&self, route: Option<usize>, reading: &Reading<'_>) -> bool {
-        route.is_some_and(|index| self.routes.entries[index].route.path.as_bytes() == reading.path)
+    fn is_named_by(&self, route: Option<&'a RouteEntry>, reading: &Reading<'_>) -> bool {
+        self.exceptions(route).any(|entry| entry.route.path.as_bytes() == reading.path)
             && !self.acceptances.borrow().values().any(|acceptance| acceptance.is_ambiguous)
     }
 
     /// Whether a route is meant for a part of a script, as `/index.php/public` is. A route for
     /// `.css` is not, and so does not open `/admin.php/a.css`.
-    fn is_below_script(&self, index: usize, script: &Reading<'_>) -> bool {
-        let entry = &self.routes.entries[index];
+    fn is_below_script(&self, entry: &RouteEntry, script: &Reading<'_>) -> bool {
         let conditions = [Some(&*entry.route.path), entry.selector.regex.as_deref()];
         let names_script = |text: &str| path::scripts(text.as_bytes()).next().is_some();
-        conditions.into_iter().flatten().any(names_script) && !self.routes.matches(index, script)
+        conditions.into_iter().flatten().any(names_script)
+            && !self.routes.matches(entry.index, script)
     }
 }

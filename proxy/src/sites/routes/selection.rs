@@ -93,5 +93,12 @@ pub(in crate::sites) fn is_same_route(
     one: Option<&RouteEntry>,
     other: Option<&RouteEntry>,
 ) -> bool {
-    one.map(ptr::from_ref) == other.map(ptr::from_ref)
+    match (one, other) {
+        // Different matches can lead to the same combination.
+        (Some(one), Some(other)) => {
+            ptr::eq(one, other)
+                || (one.index == other.index && one.combination == other.combination)
+        }
+        (one, other) => one.is_none() && other.is_none(),
+    }
 }

@@ -6,8 +6,7 @@ use proptest::prelude::{prop_assert, prop_assert_eq, proptest};
 use proptest::sample::select;
 
 use super::*;
-use crate::config::{Config, Destination};
-use crate::sites::handler::Handler;
+use crate::sites::build::routes_of;
 use crate::upstream::ServerGroup;
 
 fn upstream() -> Upstream {
@@ -15,25 +14,16 @@ fn upstream() -> Upstream {
 }
 
 /// Builds the routes of a site with the destination `to`. Each rule is a list of keys, separated by
-/// commas.
+/// commas. One without `to` gets an upstream of its own.
 fn routes(to: &str, rules: &[&str]) -> Routes {
     let mut text = format!("[[site]]\nhost = 'a.example'\ncert = '/c'\nto = '{to}'\n");
-    for rule in rules {
+    for (index, rule) in rules.iter().enumerate() {
         text += &format!("[[route]]\nsite = 'a.example'\n{}\n", rule.replace(", ", "\n"));
+        if !rule.contains("to = ") {
+            text += &format!("to = 'http://server{index}'\n");
+        }
     }
-    // `Config::parse` would change the order of the routes.
-    let config: Config = toml::from_str(&text).unwrap();
-    let entries = config.route_rules.iter().map(|rule| {
-        let settings = rule.apply(&config.sites[0]);
-        let upstream = match settings.to {
-            Destination::Server(_) => upstream(),
-            _ => Upstream::Handler(Handler::new(|_, _| unreachable!())),
-        };
-        let rewrite = rule.rewrite().map(Into::into);
-        let route = Route { path: rule.path().into(), upstream, rewrite };
-        RouteEntry::from_rule(route, rule, settings.restrictions())
-    });
-    Routes::from_entries(entries.collect(), config.sites[0].restrictions(), u64::MAX).unwrap()
+    routes_of(&text)
 }
 
 /// Describes the outcome of a request like `/path`, `PUT /path` or `GET /path name:value`: the
@@ -47,9 +37,11 @@ fn outcome(routes: &Routes, request: &str) -> String {
         builder = builder.header(name, value);
     }
     let (parts, ()) = builder.body(()).unwrap().into_parts();
-    let Ok(Selection { entry, path, .. }) = routes.find(&parts) else { return "400".to_owned() };
-    let is_selected = |other: &RouteEntry| entry.is_some_and(|entry| std::ptr::eq(entry, other));
-    let route = routes.entries.iter().position(is_selected);
+    let held = HeldEntries::default();
+    let Ok(Selection { entry, path, .. }) = routes.find(&parts, &held) else {
+        return "400".to_owned();
+    };
+    let route = main_route(entry);
     let route = route.map_or_else(|| "site".to_owned(), |index| index.to_string());
     match path {
         PathAction::Keep => route,

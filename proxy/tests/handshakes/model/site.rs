@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use bytes::Bytes;
-use hsm_proxy_config::config::{Config, DroppedProtection};
+use hsm_proxy::Config;
 
 pub(super) const HOST: &str = "localhost";
 
@@ -40,9 +40,13 @@ impl Table {
     /// Sets the keys of a row like `a = 'x' | b = true`.
     pub(super) fn set(&mut self, row: &'static str) {
         for (key, value) in row.split(" | ").filter_map(|pair| pair.split_once(" = ")) {
-            self.0.retain(|(other, _)| *other != key);
-            self.0.push((key, value));
+            self.put(key, value);
         }
+    }
+
+    pub(super) fn put(&mut self, key: &'static str, value: &'static str) {
+        self.0.retain(|(other, _)| *other != key);
+        self.0.push((key, value));
     }
 
     pub(super) fn get(&self, key: &str) -> Option<&'static str> {
@@ -72,6 +76,14 @@ pub(super) struct Site {
 impl Site {
     pub(super) fn is_listed(&self) -> bool {
         self.keys.has(&["route-order"])
+    }
+
+    /// Whether the proxy rejects the site, because all requests of a route without `to` are refused.
+    pub(super) fn has_refused_route(&self) -> bool {
+        let head = "[proxy]\nlisten = ['TLS']\nplain-listen = ['PLAIN']\n".to_owned();
+        let text = (head + &self.text()).replace("TLS", "[::1]:1").replace("PLAIN", "[::1]:2");
+        text.contains("respond:410")
+            && Config::parse(&text).is_err_and(|it| it.to_string().contains("has no `to`"))
     }
 
     /// Returns the sites that have one route or one key less.
@@ -140,31 +152,7 @@ impl Environment {
         self.directory.path()
     }
 
-    /// Where the proxy requires it, routes state the checks that they inherit. The model does not
-    /// see these keys, because they must not change any answer.
     pub(super) fn configuration(&self, site: &Site) -> String {
-        let text = self.expand(site);
-        let Ok(config) = Config::parse_in_order(&text) else { return text };
-        let rules: Vec<_> = config.route_rules.iter().collect();
-        let mut site = site.clone();
-        for DroppedProtection { route, key, .. } in
-            DroppedProtection::find(&config.sites[0], &rules)
-        {
-            let is_inherited = |name: &str| match key {
-                "deny" => name.starts_with("allow") || name.starts_with("deny"),
-                _ => name == key,
-            };
-            let mut keys = site.keys.0.clone();
-            keys.retain(|(name, _)| is_inherited(name));
-            if keys.is_empty() {
-                keys.push((key, if key.ends_with("-auth") { "'off'" } else { "[]" }));
-            }
-            site.routes[route].0.extend(keys);
-        }
-        self.expand(&site)
-    }
-
-    fn expand(&self, site: &Site) -> String {
         let head = "[proxy]\nlisten = ['TLS']\nplain-listen = ['PLAIN']\n";
         (head.to_owned() + &site.text())
             .replace("TLS", &self.listeners[0].to_string())

@@ -193,16 +193,6 @@ impl Operator<'_> {
         }
     }
 
-    fn ineffective_routes(&self) {
-        let route = "[[route]]\nsite = 'a.hsm.test'\npath = '/u/:id'\nallow = ['10.0.0.0/8']\n";
-        let tables = self.site("a", "good", "respond:200") + route;
-        self.configure(&tables).success();
-        let all = [("unprotected", "a.hsm.test", "placeholders")];
-        self.expect(&all, 0);
-        self.configure("").success();
-        self.expect_repaired(&all);
-    }
-
     fn empty_roots(&self) {
         self.machine.run("mkdir pages cache; echo page >pages/healthz");
         let [pages, cache] =
@@ -507,7 +497,6 @@ fn every_kind_of_finding_is_reported_everywhere_until_its_repair() {
     let operator = Operator { machine, base, covered: RefCell::default() };
     operator.expect_repaired(&[]);
 
-    operator.ineffective_routes();
     operator.new_sites_with_bad_certificates();
     operator.shortened_chains();
     operator.empty_roots();

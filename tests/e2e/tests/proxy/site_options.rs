@@ -235,11 +235,10 @@ fn protections_without_effect_are_reported() {
     fs::write(directory.path().join("two"), "127.0.0.0/31\t7\n").unwrap();
     let proxy = PlainProxy::start(directory.path(), "to = 'respond:200'\n");
     let keys = "to = 'respond:200'\ndeny-file = ['DIR/one', 'DIR/two']\n\
-                allow = ['10.0.0.0/8', '0.0.0.0/0']\n\
-                [[route]]\npath = '/users/{id}'\nbasic-auth = 'DIR/users'";
+                allow = ['10.0.0.0/8', '0.0.0.0/0']\n";
     for output in [proxy.reload(keys), proxy.command(&["check"])] {
         assert_eq!(output.code, Some(0), "{output:?}");
-        for warning in ["use `pattern`", "one:3: the second address", "10.0.0.0/8 is refused"] {
+        for warning in ["one:3: the second address", "10.0.0.0/8 is refused"] {
             assert!(format!("{output:?}").contains(warning), "{warning}: {output:?}");
         }
     }
@@ -248,11 +247,12 @@ fn protections_without_effect_are_reported() {
     let explained = proxy.command(&["explain", "--client", "127.0.0.1", "http://a/"]).success();
     assert!(explained.contains("/two lists 127.0.0.0/31"), "{explained}");
 
-    let has_finding =
-        || proxy.curl(&format!("http://{}/readyz", proxy.admin), &[]).contains("\"unprotected\"");
-    assert!(has_finding());
-    proxy.reload(&keys.replace("{id}", "")).success();
-    wait::eventually("the finding ends", || !has_finding());
+    let literal = format!("{keys}[[route]]\npath = '/users/{{id}}'\nbasic-auth = 'DIR/users'");
+    for output in [proxy.reload(&literal), proxy.command(&["check"])] {
+        assert_ne!(output.code, Some(0), "{output:?}");
+        assert!(format!("{output:?}").contains("use `pattern`"), "{output:?}");
+    }
+    proxy.reload(&literal.replace("{id}", "")).success();
 }
 
 #[test]

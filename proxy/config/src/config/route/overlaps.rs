@@ -1,74 +1,52 @@
 //! Warnings about routes whose destinations overlap in ways that their authors may not expect.
 
+use super::nesting::Nesting;
 use super::{PathMatch, RouteRule};
 use crate::config::{Destination, Fallback, Restrictions, SiteSettings};
-use crate::script_name::is_script;
 
 /// The most routes of each kind that are compared in a site.
 const MAX_ROUTES: usize = 1_000;
 
-/// A route with its effective settings. The rule is `None` for the rest of the site.
-type Route<'a> = (Option<&'a RouteRule>, SiteSettings);
+/// A route with its effective settings.
+type Route<'a> = (&'a RouteRule, SiteSettings);
 
-pub(in crate::config) fn warnings(site: &SiteSettings, rules: &[&RouteRule]) -> Vec<String> {
-    let rules = rules.iter().filter(|rule| !rule.reroute && !rule.first).take(MAX_ROUTES);
-    let routes = rules.map(|rule| (Some(*rule), rule.apply(site)));
-    let routes: Vec<_> = routes.chain([(None, site.clone())]).collect();
-    let mut warnings = withheld_files(site, &routes);
+pub(in crate::config) fn warnings(
+    site: &SiteSettings,
+    rules: &[&RouteRule],
+    nesting: &Nesting<'_>,
+) -> Vec<String> {
+    let rules = rules.iter().enumerate().filter(|(_, rule)| !rule.reroute && !rule.first);
+    let routes = rules.take(MAX_ROUTES).map(|(index, rule)| (*rule, nesting.settings(index)));
+    let routes: Vec<_> = routes.collect();
+    let mut warnings = withheld_pages(site, &routes);
     warnings.extend(rewrites_to_protected_paths(site, &routes));
     warnings
 }
 
-/// Finds index pages and routes whose files count as missing, because another route forwards them.
-fn withheld_files(site: &SiteSettings, routes: &[Route<'_>]) -> Vec<String> {
-    let mut serving: Vec<_> = routes.iter().enumerate().collect();
-    serving.retain(|(_, (_, it))| matches!(it.to, Destination::Files(_)) && upstream(it).is_none());
+/// Finds the site's index and fallback pages that count as missing, because a route forwards them.
+fn withheld_pages(site: &SiteSettings, routes: &[Route<'_>]) -> Vec<String> {
+    if !matches!(site.to, Destination::Files(_)) || upstream(site).is_some() {
+        return Vec::new();
+    }
+    let mut pages: Vec<_> = site.index.iter().map(|name| format!("/{name}")).collect();
+    if let Some(Fallback::Page(page)) = &site.fallback {
+        pages.push(page.0.to_string());
+    }
     let mut warnings = Vec::new();
-    for (position, (outer, settings)) in routes.iter().enumerate() {
-        let is_forwarding = !serving.is_empty() && upstream(settings) == Some(&settings.to);
-        let Some(outer) = outer.filter(|rule| is_forwarding && !rule.is_conditional()) else {
+    for (rule, settings) in routes {
+        if rule.to.is_none() || rule.is_conditional() || upstream(settings) != Some(&settings.to) {
             continue;
-        };
-        let pattern = outer.compiled_regex();
-        let forwards = |path: &str| {
-            outer.path_match.matches(outer.path().as_bytes(), path.as_bytes())
-                && pattern.as_ref().is_none_or(|pattern| pattern.is_match(path.as_bytes()))
-        };
-        for &(index, (rule, settings)) in &serving {
-            let Some(rule) = rule else {
-                let fallback = match &settings.fallback {
-                    Some(Fallback::Page(page)) => Some(page.0.to_string()),
-                    _ => None,
-                };
-                let pages = settings.index.iter().map(|name| format!("/{name}")).chain(fallback);
-                for page in pages.filter(|page| pattern.is_some() && forwards(page)) {
-                    warnings.push(format!(
-                        "site {}: {page} is never sent as an index or fallback page, because {} \
-                         forwards it; to forward those requests, set `fallback` to its upstream",
-                        site.name(),
-                        outer.name(),
-                    ));
-                }
-                continue;
-            };
-            let is_exact = rule.path_match == PathMatch::Exact;
-            let is_protected = has_own_restrictions(settings, site);
-            let is_hidden = match pattern {
-                // A pattern for the end of a path is assumed to exclude any other.
-                Some(_) if !is_exact => {
-                    let regex = rule.regex().filter(|_| is_protected && index < position);
-                    regex.is_some_and(|it| !it.ends_with('$') || Some(it) == outer.regex())
-                }
-                _ => forwards(rule.path()) && (is_protected || is_script(rule.path().as_bytes())),
-            };
-            let inherits =
-                rule.to.is_none() && rule.rewrite().is_none() && rule.rewrite_uri.is_none();
-            if is_hidden && inherits && rule.skip_patterns != Some(true) {
+        }
+        let Some(pattern) = rule.compiled_regex() else { continue };
+        for page in &pages {
+            if rule.path_match.matches(rule.path().as_bytes(), page.as_bytes())
+                && pattern.is_match(page.as_bytes())
+            {
                 warnings.push(format!(
-                    "{} inherits the site's files, but sends none that {} would forward: set its \
-                     `to` to that route's upstream, or to the directory if the files may be sent",
+                    "site {}: {page} is never sent as an index or fallback page, because {} \
+                     forwards it; to forward those requests, set `fallback` to its upstream",
+                    site.name(),
                     rule.name(),
-                    outer.name(),
                 ));
             }
         }
@@ -78,7 +56,7 @@ fn withheld_files(site: &SiteSettings, routes: &[Route<'_>]) -> Vec<String> {
 
 /// Finds routes that rewrite requests to a path which another route protects on the same upstream.
 fn rewrites_to_protected_paths(site: &SiteSettings, routes: &[Route<'_>]) -> Vec<String> {
-    let rules = routes.iter().filter_map(|(rule, settings)| Some(((*rule)?, settings)));
+    let rules = routes.iter().map(|(rule, settings)| (*rule, settings));
     let own = rules.clone().filter(|(_, settings)| has_own_restrictions(settings, site));
     let protected: Vec<_> = own
         .filter(|(rule, _)| rule.regex().is_none() && !rule.is_conditional())

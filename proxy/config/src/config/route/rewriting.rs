@@ -89,6 +89,13 @@ impl RouteRule {
         Template::with_captures(template.as_str(), pattern)
     }
 
+    /// Whether the route has a key besides those that select requests.
+    pub(super) fn states_anything(&self) -> bool {
+        self.rewrite_uri.is_some()
+            || self.skip_patterns.is_some()
+            || *self != self.without_settings()
+    }
+
     /// Returns the keys that select and rewrite requests.
     fn without_settings(&self) -> Self {
         let all = self.clone();

@@ -1,0 +1,197 @@
+//! Finds the destination of a route that has none of its own, as far as no request is needed.
+
+use std::cell::OnceCell;
+use std::cmp::Reverse;
+
+use super::{Combination, Matches, PathMatch, Pattern, Rank, Role, RouteOrder, RouteRule};
+use crate::config::{Destination, SiteSettings};
+use crate::prefix_map::PrefixMap;
+
+/// The routes of one site.
+pub(in crate::config) struct Nesting<'a> {
+    site: &'a SiteSettings,
+    rules: &'a [&'a RouteRule],
+    /// Empty if no route gets its destination from another one.
+    roles: Vec<Role>,
+    /// All routes but those with `first`, which are often temporary.
+    paths: PrefixMap<Vec<usize>>,
+    patterns: Vec<OnceCell<Option<Pattern>>>,
+}
+
+/// A fixed error that answers all requests of a route without `to`.
+pub(in crate::config) struct Refusal {
+    /// Whether the status is 5xx, as during maintenance.
+    pub(in crate::config) is_temporary: bool,
+    pub(in crate::config) message: String,
+}
+
+impl<'a> Nesting<'a> {
+    /// For many routes, pass [`SiteSettings::for_routes`].
+    pub(in crate::config) fn new(site: &'a SiteSettings, rules: &'a [&'a RouteRule]) -> Self {
+        let is_nested = site.route_order == RouteOrder::Nginx
+            && rules.iter().any(|rule| rule.to.is_none() && !rule.reroute);
+        let nested = if is_nested { rules } else { &[] };
+        let paths = nested.iter().enumerate().filter(|(_, rule)| !rule.first);
+        Self {
+            site,
+            rules,
+            roles: nested.iter().map(|rule| Role::new(rule, &rule.apply(site), site)).collect(),
+            paths: PrefixMap::from_indexed(paths.map(|(index, rule)| (index, rule.path()))),
+            patterns: vec![OnceCell::new(); nested.len()],
+        }
+    }
+
+    /// Returns the settings of a route, with the destination that it has where no further route
+    /// matches.
+    pub(in crate::config) fn settings(&self, index: usize) -> SiteSettings {
+        let mut settings = self.rules[index].apply(self.site);
+        if let Some(other) = self.enclosing(index).and_then(|routes| self.destination(&routes)) {
+            let outer = self.rules[index].apply(&self.rules[other].apply(self.site));
+            settings.to = outer.to;
+            settings.body = outer.body;
+            settings.fallback = outer.fallback;
+            settings.try_files = outer.try_files;
+        }
+        settings
+    }
+
+    /// Returns the refusal that all requests of a route without `to` are certain to get.
+    pub(in crate::config) fn refusal(&self, index: usize) -> Option<Refusal> {
+        let rule = self.rules[index];
+        let routes = self.enclosing(index)?;
+        let refusing = self.destination(&routes);
+        let status = self.error_status(refusing)?;
+        let path = rule.path().as_bytes();
+        let inner = self.paths.starting_with(path).filter(|_| rule.path_match != PathMatch::Exact);
+        for &other in self.paths.prefixes_of(path).chain(inner).flat_map(|(_, indexes)| indexes) {
+            if self.roles[other].has_destination()
+                && !self.roles[other].refuses()
+                && !routes.contains(&other)
+                && self.may_overlap(other, rule)
+            {
+                self.error_status(self.destination(&[&routes[..], &[other]].concat()))?;
+            }
+        }
+        let owner = refusing.map_or_else(|| "the site".to_owned(), |it| self.rules[it].name());
+        let message = format!(
+            "{}: all its requests get the status {} of {owner}, because it has no `to`: remove the \
+             route, or only if they must be served, add a line like to = \"http://127.0.0.1:3000\"",
+            rule.name(),
+            status.as_u16(),
+        );
+        Some(Refusal { is_temporary: status.is_server_error(), message })
+    }
+
+    /// Returns a route without a destination, and those that match all of its requests.
+    fn enclosing(&self, index: usize) -> Option<Vec<usize>> {
+        if self.roles.get(index)?.has_destination() {
+            return None;
+        }
+        let rule = self.rules[index];
+        let is_exact = rule.path_match == PathMatch::Exact;
+        let encloses = |&other: &usize| {
+            let outer = self.rules[other];
+            let matches = match outer.path_match {
+                _ if outer.has_pattern() && !is_exact => outer.has_pattern_of(rule),
+                PathMatch::Exact if !is_exact => false,
+                _ => self.may_overlap(other, rule),
+            };
+            other != index && !outer.is_conditional() && matches && outer.encloses(rule)
+        };
+        let outer = self.paths.prefixes_of(rule.path().as_bytes()).flat_map(|(_, indexes)| indexes);
+        Some(outer.copied().filter(encloses).chain([index]).collect())
+    }
+
+    /// Returns false if the route at `index` is certain to match no request of `rule`.
+    fn may_overlap(&self, index: usize, rule: &RouteRule) -> bool {
+        let other = self.rules[index];
+        let [path, other_path] = [rule.path(), other.path()].map(str::as_bytes);
+        if rule.path_match != PathMatch::Exact {
+            return other.path_match.matches(other_path, path)
+                || rule.path_match.matches(path, other_path);
+        }
+        let pattern = self.patterns[index].get_or_init(|| other.compiled_regex());
+        other.path_match.matches(other_path, path)
+            && pattern.as_ref().is_none_or(|pattern| pattern.is_match(path))
+    }
+
+    /// Returns the route with the destination of a request that matches exactly these.
+    fn destination(&self, routes: &[usize]) -> Option<usize> {
+        let precedence = |&index: &usize| match self.rules[index] {
+            rule if rule.has_pattern() => (Rank::Pattern, Reverse(0), false, index),
+            rule => {
+                let is_exact = rule.path_match == PathMatch::Exact;
+                let rank = if is_exact { Rank::Leading } else { Rank::Prefix };
+                (rank, Reverse(rule.path().len()), !rule.is_conditional(), index)
+            }
+        };
+        let mut sorted: Vec<_> = routes.iter().map(precedence).collect();
+        sorted.sort_unstable();
+        let mut matches = Matches::default();
+        for (rank, _, _, index) in sorted {
+            matches.push(rank, index);
+        }
+        Combination::new(&self.roles, &matches).destination
+    }
+
+    /// Returns the status of a route, or else of the site, if that refuses requests.
+    fn error_status(&self, route: Option<usize>) -> Option<http::StatusCode> {
+        match route.map_or(Some(&self.site.to), |index| self.rules[index].to.as_ref())? {
+            Destination::Respond(status) if status.as_u16() >= 400 => Some(*status),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::Config;
+
+    /// `tables` holds the site's `to` and the keys of each route, separated by `|`.
+    fn parse(tables: &str) -> Result<Config, String> {
+        let keys = tables.replace(", ", "\n").replace('|', "\n[[route]]\nsite = 'a'\n");
+        Config::parse(&format!("[[site]]\nhost = 'a'\ncert = '/c'\n{keys}"))
+            .map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_route_whose_requests_are_all_refused_is_an_error() {
+        let admin = "to = 'http://b'|path = '/admin', to = 'respond:403'";
+        let php = "to = 'http://b'|suffix = ['.php'], to = 'respond:404'";
+        let upload = "|path = '/admin/upload', body-bytes = '1GiB'";
+        let exact = "|path = '/a', match = 'exact'";
+        for (tables, is_error) in [
+            (format!("{admin}{upload}"), true),
+            (format!("{admin}{upload}, allow = ['::1']"), true),
+            (format!("{admin}{upload}|suffix = ['.css'], to = 'files:/srv'"), true),
+            (format!("{admin}|path = '/admin', suffix = ['.css'], hsts = 'off'"), true),
+            (format!("{php}|path = '/index.php', match = 'exact', hsts = 'off'"), true),
+            (format!("to = 'respond:404'{upload}"), true),
+            (
+                format!(
+                    "to = 'http://b'{exact}, methods = ['PUT'], allow = []{exact}, to = 'respond:403'"
+                ),
+                true,
+            ),
+            (format!("{admin}{upload}, to = 'http://b'"), false),
+            (format!("{admin}, methods = ['PUT']{upload}"), false),
+            (format!("{admin}, first = true{upload}"), false),
+            (format!("{admin}{upload}|path = '/admin/upload/a', to = 'http://c'"), false),
+            (format!("{admin}{upload}|path = '/admin', suffix = ['.a'], to = 'http://c'"), false),
+            (format!("{admin}|path = '/administrator', hsts = 'off'"), false),
+            (format!("{php}|path = '/index.html', match = 'exact', hsts = 'off'"), false),
+            (format!("to = 'respond:404'{upload}|path = '/admin', to = 'http://b'"), false),
+            (format!("to = 'respond:404'{upload}|suffix = ['.php'], to = 'http://b'"), false),
+        ] {
+            let error = parse(&tables).err();
+            assert_eq!(error.is_some(), is_error, "{tables}: {error:?}");
+            assert!(error.is_none_or(|it| it.contains("because it has no `to`")), "{tables}");
+        }
+    }
+
+    #[test]
+    fn maintenance_needs_no_change_to_the_routes() {
+        let warnings = parse("to = 'respond:503'|path = '/a', hsts = 'off'").unwrap().warnings();
+        assert!(warnings.len() == 1 && warnings[0].contains("status 503"), "{warnings:?}");
+    }
+}
