@@ -5,6 +5,8 @@
 //!   that two programs can be compared.
 
 mod answer;
+mod combination;
+mod edits;
 mod generator;
 mod network;
 mod properties;
@@ -76,7 +78,44 @@ fn explanations_follow_the_rules() {
 }
 
 #[test]
+fn no_edit_opens_a_path_in_explanations() {
+    let environment = Environment::new(address::free());
+    edits::compare(generators(200), |site, requests| {
+        let explainer = Explainer::parse(&environment.configuration(site)).unwrap();
+        let predict = |request| predicted(&explain(&explainer, request), request, &environment);
+        requests.iter().map(predict).collect()
+    });
+}
+
+#[test]
+fn no_edit_opens_a_path_in_responses() {
+    with_proxy(|network, _, load| compare_edits(25, network, load));
+}
+
+#[test]
 fn responses_follow_the_rules() {
+    with_proxy(|network, environment, load| compare_responses(15, network, environment, load));
+}
+
+/// `HSM_E2E_BIN_DIR` selects the programs of another release.
+#[test]
+#[ignore = "manual: takes minutes"]
+fn the_program_follows_the_rules() {
+    with_program(|network, environment, load| compare_responses(500, network, environment, load));
+}
+
+/// See [`the_program_follows_the_rules`].
+#[test]
+#[ignore = "manual: takes minutes"]
+fn no_edit_opens_a_path_in_the_program() {
+    with_program(|network, _, load| compare_edits(500, network, load));
+}
+
+/// Makes a running proxy serve a site. Each call has another number.
+type Load<'a> = &'a mut dyn FnMut(&Site, usize);
+
+/// Runs a test with a proxy in this process.
+fn with_proxy(test: impl FnOnce(&mut Network, &Environment, Load<'_>)) {
     let mut network = Network::new();
     let environment = Environment::new(network.upstreams);
     let config = |site: &Site| {
@@ -84,17 +123,15 @@ fn responses_follow_the_rules() {
     };
     let proxy = TestProxy::start(config(&Generator(0).site()), Signing::Immediate);
     network.proxy.clone_from(&proxy.addresses);
-    compare_responses(15, &mut network, &environment, |site, _| {
+    test(&mut network, &environment, &mut |site, _| {
         let mut config = config(site);
         config.sites[0].cert = proxy.config().sites.remove(0).cert;
         proxy.reload(&config).unwrap();
     });
 }
 
-/// `HSM_E2E_BIN_DIR` selects the programs of another release.
-#[test]
-#[ignore = "manual: takes minutes"]
-fn the_program_follows_the_rules() {
+/// Runs a test with the program `hsm-proxy`.
+fn with_program(test: impl FnOnce(&mut Network, &Environment, Load<'_>)) {
     let mut network = Network::new();
     let mut environment = Environment::new(network.upstreams);
     let [demo, tls, plain] = address::free();
@@ -112,16 +149,13 @@ fn the_program_follows_the_rules() {
     environment.certificate = format!("{state}/localhost.pem");
     environment.listeners = [tls, plain];
     network.proxy = vec![tls, plain];
-    // Releases without `explain` don't have `on-success` either.
-    let is_current = command("explain --help").status().unwrap().success();
     let mut proxy = None;
-    compare_responses(500, &mut network, &environment, |site, number| {
+    test(&mut network, &environment, &mut |site, number| {
         let text = format!(
             "{}[hsm]\nengines = ['{state}/run']\npassword-file = '{state}/secrets/web-password'\n\
              [[site]]\nhost = 'number'\nplain = 'serve'\nto = 'respond:200'\nbody = '<{number}>'",
             environment.configuration(site).replace("[proxy]", RUNNING)
         );
-        let text = if is_current { text } else { text.replace("'on-success X-Success: 1', ", "") };
         fs::write(file.with_extension("new"), text).unwrap();
         fs::rename(file.with_extension("new"), &file).unwrap();
         match &proxy {
@@ -134,13 +168,22 @@ fn the_program_follows_the_rules() {
     });
 }
 
+fn compare_edits(sites: u64, network: &mut Network, load: Load<'_>) {
+    let mut number = 0;
+    edits::compare(generators(sites), |site, requests| {
+        number += 1;
+        load(site, number);
+        let send = |(index, request): (usize, &Request)| {
+            let version =
+                if request.scheme == "http" { Version::Http1 } else { VERSIONS[index % 3] };
+            network.send(request, version, &format!("{number} {index}")).0
+        };
+        requests.iter().enumerate().map(send).collect()
+    });
+}
+
 /// Sends requests in all versions of HTTP to the sites that `load` gives to a running proxy.
-fn compare_responses(
-    sites: u64,
-    network: &mut Network,
-    environment: &Environment,
-    mut load: impl FnMut(&Site, usize),
-) {
+fn compare_responses(sites: u64, network: &mut Network, environment: &Environment, load: Load<'_>) {
     let mut report = Report::default();
     let mut log = String::new();
     for (number, mut generator) in generators(sites).enumerate() {
@@ -211,12 +254,16 @@ fn explain(explainer: &Explainer, request: &Request) -> String {
     explainer.explain(request.to_http().map(drop), request.client.parse().unwrap())
 }
 
+/// Returns the answer that an explanation predicts.
+fn predicted(text: &str, request: &Request, environment: &Environment) -> Answer {
+    let answer = Answer::from_explanation(text, environment);
+    let is_login = needs_login(text, request) && !answer.is_denial() && answer != Answer::ToTls;
+    if is_login { Answer::Login } else { answer }
+}
+
 /// Returns the answer that an explanation predicts, and whether it follows the rules.
 fn judge(model: &Model<'_>, text: &str, environment: &Environment) -> (Answer, Verdict) {
-    let mut answer = Answer::from_explanation(text, environment);
-    if needs_login(text, model.request) && !answer.is_denial() && answer != Answer::ToTls {
-        answer = Answer::Login;
-    }
+    let answer = predicted(text, model.request, environment);
     let verdict = properties::answer(model, &answer).and_then(|()| {
         let mut keys = ["rate-limits", "max-requests"].into_iter();
         keys.try_for_each(|key| properties::limit(model, key, &answer, text.contains(key)))

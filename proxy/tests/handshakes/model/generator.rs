@@ -1,5 +1,7 @@
 //! Seeded generation of sites and requests.
 
+use super::combination;
+use super::edits::Edit;
 use super::rules::{ACCESS, ADDRESSES, CONDITIONS, LIMITS};
 use super::site::{Request, Site, Table};
 
@@ -147,6 +149,27 @@ const NEUTRAL: &[&str] = &[
     "upgrades = ['tcp'] | tunnel-idle = '90s'",
 ];
 
+/// The keys of the new route in an [`Edit::Setting`].
+const ADDED_SETTINGS: &[&str] =
+    &["upstream-response = '90s'", "stall = '90s'", "add-headers = ['X-Edited: 1']"];
+
+/// The keys of the new route in an [`Edit::Limit`].
+const ADDED_LIMITS: &[&str] = &[
+    "body-bytes = '1GiB'",
+    "body-bytes = '10B'",
+    "max-requests = '1000000/s'",
+    "rate-limits = [{ rate = '1000000/s' }]",
+    "add-request-headers = ['X-Edited: 1']",
+];
+
+const ADDED_RESTRICTIONS: &[&str] = &[
+    "deny = ['10.9.0.0/16']",
+    "deny-file = 'DIR/guests'",
+    "allow = ['10.0.0.0/8']",
+    "basic-auth = 'DIR/ann'",
+    "forward-auth = 'http://ONE/service'",
+];
+
 const PATHS: &str = "/ /index.html /index.php /a.css /s.txt /.hidden /missing /admin /admin/ \
     /admin/index.php /admin/a.css /admin/s.txt /admin/users /admin/open/s.txt /app /app/ \
     /app/page /app/index.php";
@@ -193,7 +216,63 @@ impl Generator {
                 site.routes.push(route);
             }
         }
-        site
+        if site.has_refused_route() { self.site() } else { site }
+    }
+
+    pub(super) fn site_with_nginx_order(&mut self) -> Site {
+        let site = self.site();
+        if site.is_listed() { self.site_with_nginx_order() } else { site }
+    }
+
+    /// Returns a valid edit, the edited site, and the index of the route that is new or changed.
+    pub(super) fn edit(&mut self, site: &Site) -> (Edit, Site, Option<usize>) {
+        loop {
+            let (edit, rows) = self.pick(&[
+                (Edit::Setting, ADDED_SETTINGS),
+                (Edit::Limit, ADDED_LIMITS),
+                (Edit::Restriction, ADDED_RESTRICTIONS),
+                (Edit::Restriction, ADDED_RESTRICTIONS),
+            ]);
+            let mut added = Table::default();
+            added.set(self.pick(rows));
+            let (key, value) = added.0[0];
+            let mut edited = site.clone();
+            let index = self.below(site.routes.len() + 1);
+            let is_new_route = edit != Edit::Restriction || self.below(2) == 0;
+            if is_new_route {
+                let route = self.selector();
+                if site.routes.iter().any(|other| is_duplicate(other, &route)) {
+                    continue;
+                }
+                edited.routes.insert(index, route);
+            }
+            // A second restriction of one kind replaces the first, on purpose.
+            let kind = if key == "allow" { &["allow", "allow-file"] } else { &[key][..] };
+            let has_kind = |it: &Table| it.has(kind) && it.get(key) != Some("off");
+            let is_replacing = edit == Edit::Restriction
+                && !key.starts_with("deny")
+                && site.routes.iter().chain([&site.keys]).any(has_kind);
+            let table = edited.routes.get_mut(index).unwrap_or(&mut edited.keys);
+            if is_replacing || table.has(&[key, "reroute"]) {
+                continue;
+            }
+            table.put(key, value);
+            if !edited.has_refused_route() {
+                let index = (index < edited.routes.len()).then_some(index);
+                return (edit, edited, index);
+            }
+        }
+    }
+
+    /// Returns a route that only selects requests.
+    fn selector(&mut self) -> Table {
+        let mut route = self.route();
+        route.0.retain(|(key, _)| {
+            (combination::SELECTORS.contains(key) || CONDITIONS.contains(key))
+                && !["first", "listen", "hosts", "share"].contains(key)
+        });
+        let is_exact = route.get("match") == Some("exact");
+        if is_exact && route.has(&["except-pattern"]) { self.selector() } else { route }
     }
 
     fn route(&mut self) -> Table {
@@ -237,12 +316,18 @@ impl Generator {
         let is_new = !table.has(&keys) && !site.keys.has(&keys) && !table.has(&["reroute"]);
         restriction.0.retain(|(key, _)| !table.has(&[*key]));
         table.0.extend(restriction.0);
-        (is_new && stricter.routes.iter().all(|it| is_valid(&stricter, it))).then_some(stricter)
+        let is_valid = stricter.routes.iter().all(|it| is_valid(&stricter, it));
+        (is_new && is_valid && !stricter.has_refused_route()).then_some(stricter)
     }
 
     /// Returns a request that is aimed at one of the site's routes.
     pub(super) fn request(&mut self, site: &Site) -> Request {
-        let route = &site.routes[self.below(site.routes.len())];
+        self.request_for(site, None)
+    }
+
+    /// Like [`Self::request`], for the route at `index` if there is one.
+    pub(super) fn request_for(&mut self, site: &Site, index: Option<usize>) -> Request {
+        let route = &site.routes[index.unwrap_or_else(|| self.below(site.routes.len()))];
         let is_versioned = route.get("pattern").is_some_and(|it| it.starts_with("^/v1"));
         let prefix = if is_versioned { "/v1" } else { route.get("path").unwrap_or("/") };
         let all: Vec<_> = PATHS.split(' ').collect();
@@ -302,7 +387,9 @@ fn is_valid(site: &Site, route: &Table) -> bool {
         !(restricts || route.has(&["first", "skip-patterns"]))
             && route.get("to") != Some("respond:410")
     } else {
-        !route.has(&["hosts", "share"])
+        let selects = |key| combination::SELECTORS.contains(key) || CONDITIONS.contains(key);
+        let states_nothing = !route.0.is_empty() && route.0.iter().all(|(key, _)| selects(key));
+        !route.has(&["hosts", "share"]) && !states_nothing
     };
     suits_order
         && (has_files || !needs_files)

@@ -19,7 +19,8 @@ pub(super) fn answer(model: &Model<'_>, answer: &Answer) -> Verdict {
     // These two start from the file that was sent, so they don't depend on the model's resolution.
     if let Answer::File(file) = answer {
         for url in model.own_urls(file) {
-            require(model.refusal(model.protector(&url)).is_none(), "a protected file is sent")?;
+            let is_open = model.protector(&url).tables().all(|it| model.refusal(it).is_none());
+            require(is_open, "a protected file is sent")?;
             require(!model.is_forwarded_script(&url), "a script's source is sent")?;
         }
     }
@@ -48,6 +49,7 @@ pub(super) fn answer(model: &Model<'_>, answer: &Answer) -> Verdict {
         {
             true
         }
+        Answer::Login if model.near.iter().any(|it| model.is_on(it, "forward-auth")) => true,
         // A route that refuses another reading answers its preflights too.
         Answer::Status(204) => model.is_ambiguous && model.request.method == "OPTIONS",
         _ => model.is_ambiguous && answer.is_refusal(),
@@ -95,13 +97,8 @@ pub(super) fn headers(model: &Model<'_>, answer: &Answer, headers: &HeaderMap) -
 
 /// Compares the answers of a site and of the same site with one more restriction.
 pub(super) fn restriction(before: (&Model<'_>, &Answer), after: (&Model<'_>, &Answer)) -> Verdict {
-    // A prefix with access control skips the patterns, whose checks then don't apply.
-    let routes = |model: &Model<'_>| -> Vec<_> {
-        let position = |route| model.site.routes.iter().position(|it| std::ptr::eq(it, route));
-        model.routes.iter().map(|(route, _)| position(*route)).collect()
-    };
-    let kept = routes(after.0);
-    let is_overridden = routes(before.0).iter().any(|route| !kept.contains(route));
+    // A prefix with access control precedes the patterns, whose restrictions it then replaces.
+    let is_overridden = before.0.winners != after.0.winners;
     let was_refused = before.1.is_refusal() && *before.1 != Answer::Status(400);
     require(!was_refused || !after.1.is_served() || is_overridden, "a restriction admits a request")
 }
@@ -134,13 +131,17 @@ impl Report {
         }
     }
 
+    pub(super) fn assert_no_violations(&self) {
+        assert!(self.violations.is_empty(), "{:#?}", self.violations);
+    }
+
     pub(super) fn finish(self) {
-        let Self { configurations, requests, served, unambiguous, violations } = self;
+        let Self { configurations, requests, served, unambiguous, .. } = self;
         println!(
             "{configurations} configurations, {requests} requests: {served} served, \
              {unambiguous} unambiguous"
         );
-        assert!(violations.is_empty(), "{violations:#?}");
+        self.assert_no_violations();
         assert!(served * 5 > requests && unambiguous * 4 > requests * 3, "the sample is too weak");
     }
 }

@@ -1,13 +1,13 @@
 //! The rules of docs/routes-reference.md, written from the manual and without the proxy's code.
 
 use std::cell::RefCell;
-use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::ptr;
 
 use regex::Regex;
 
 use super::answer::Answer;
+use super::combination::Combination;
 use super::site::{FILES, NETWORK_FILES, Request, Site, Table, items, service_admits, unquoted};
 
 pub(super) const ADDRESSES: [&str; 4] = ["allow", "deny", "allow-file", "deny-file"];
@@ -25,10 +25,10 @@ pub(super) const CONDITIONS: &[&str] = &[
     "except-pattern",
     "share",
 ];
-const REWRITING: &[&str] = &["strip-prefix", "rewrite", "rewrite-uri"];
+pub(super) const REWRITING: &[&str] = &["strip-prefix", "rewrite", "rewrite-uri"];
 
 /// The route of the paths that belong to the site: it inherits everything.
-static SITE: Table = Table(Vec::new());
+pub(super) static SITE: Table = Table(Vec::new());
 
 /// The application of the rules to one request.
 pub(super) struct Model<'a> {
@@ -38,9 +38,11 @@ pub(super) struct Model<'a> {
     pub(super) answer: Answer,
     /// The route that provides the response headers.
     pub(super) responder: &'a Table,
-    /// The routes of all the request's paths (rule 3), each with its path.
+    /// The checks of all the request's paths, each with its path.
     pub(super) routes: Vec<(&'a Table, String)>,
-    /// The routes that a server could select for another reading of a path (rule 8).
+    /// The position of the winner for each path.
+    pub(super) winners: Vec<Option<usize>>,
+    /// The routes that a server could select for another reading of a path.
     pub(super) rivals: Vec<&'a Table>,
     /// The routes that match another reading, even if they don't win it.
     pub(super) near: Vec<&'a Table>,
@@ -71,6 +73,7 @@ impl<'a> Model<'a> {
             answer: Answer::Status(500),
             responder: &SITE,
             routes: Vec::new(),
+            winners: Vec::new(),
             rivals: Vec::new(),
             near: Vec::new(),
             is_ambiguous: false,
@@ -78,19 +81,27 @@ impl<'a> Model<'a> {
         }
     }
 
-    /// Rules 3 and 5: follows the request to its destination. No generated site has a loop.
+    /// Follows the request to its destination. No generated site has a loop.
     fn resolve(&mut self, spelling: &str, earlier: &[String]) -> Answer {
         let path = normalized(spelling);
         let eligible = |it: &Table| earlier.is_empty() || !it.has(&["first"]) || self.refuses(it);
-        let (route, guard) = self.select(&path, &eligible);
+        let combination = self.combine(&path, &eligible);
+        let route = combination.keys;
         let target = rewritten(route, &path);
-        self.routes.extend(guard.map(|guard| (guard, path.clone())));
-        self.read(spelling, route, !earlier.is_empty());
-        self.read_skipped_reroutes(route, spelling);
+        self.read(spelling, &combination, !earlier.is_empty());
         if route.has(&["reroute"]) {
+            let old = if route.has(&["first"]) { self.protector(&path) } else { combination };
+            if ptr::eq(old.winner, &SITE) || old.winner.has(&["reroute"]) {
+                // Only the limits of adjusting routes apply.
+                self.near.push(old.keys);
+            } else {
+                self.require(&old, &path);
+            }
             return self.resolve(&target, &[earlier, &[path]].concat());
         }
-        self.routes.extend(earlier.iter().chain([&path]).map(|path| (route, path.clone())));
+        for path in earlier.iter().chain([&path]) {
+            self.require(&combination, path);
+        }
         self.responder = route;
         let to = self.to(route);
         let own = route.get("path").unwrap_or("/");
@@ -108,86 +119,15 @@ impl<'a> Model<'a> {
         }
     }
 
-    /// Rule 7 depends on where a skipped pattern leads, so the path there must be unambiguous too.
-    fn read_skipped_reroutes(&mut self, prefix: &Table, spelling: &str) {
-        let path = normalized(spelling);
-        let is_protected = self.has_own_access(prefix) && self.to(prefix).starts_with("files:");
-        for route in self.site.routes.iter().filter(|it| is_protected && it.has(&["reroute"])) {
-            if route.has(&["pattern"]) && self.matches(route, &path, false) {
-                let target = rewritten(route, spelling);
-                let mut other = Self::new_empty(self.site, self.request);
-                other.read(&target, other.protector(&normalized(&target)), true);
-                self.is_ambiguous |= other.is_ambiguous;
-            }
-        }
-    }
-
-    /// Rule 1: returns the route of a path, and another route whose checks also apply.
-    fn select(
-        &self,
-        path: &str,
-        eligible: &dyn Fn(&Table) -> bool,
-    ) -> (&'a Table, Option<&'a Table>) {
-        let all = self.site.routes.iter().filter(|it| eligible(it));
-        let routes = all.clone().filter(|route| self.matches(route, path, false));
-        if self.site.is_listed() {
-            return (routes.min_by_key(|it| !it.has(&["hosts"])).unwrap_or(&SITE), None);
-        }
-        let routes: Vec<_> = routes.collect();
-        if let Some(first) = routes.iter().find(|route| route.has(&["first"])) {
-            let guard = first.has(&["reroute"]).then(|| self.protector(path));
-            return (first, guard.filter(|it| !ptr::eq(*it, &SITE)));
-        }
-        let (patterns, mut prefixes): (Vec<_>, Vec<_>) =
-            routes.into_iter().partition(|route| route.has(&["suffix", "pattern"]));
-        if path == "/app" && prefixes.iter().all(|it| it.get("path") != Some(path)) {
-            let below = all.filter(|it| it.get("path") == Some("/app/") && self.forwards(it));
-            let below = below.filter(|it| self.matches(it, "/app/", false));
-            if let Some(directory) = below.min_by_key(|it| !it.has(CONDITIONS)) {
-                return (directory, None);
-            }
-        }
-        let is_exact = |route: &Table| route.get("match") == Some("exact");
-        prefixes.sort_by_key(|it| {
-            (!is_exact(it), Reverse(it.get("path").unwrap().len()), !it.has(CONDITIONS))
-        });
-        let Some(&prefix) = prefixes.first() else {
-            return (patterns.first().unwrap_or(&&SITE), None);
-        };
-        let wins = |pattern: &Table| match prefix.get("skip-patterns") {
-            _ if is_exact(prefix) => false,
-            Some(skips) => skips == "false",
-            None => {
-                let is_alike = self.is_same_access(prefix, pattern) && !pattern.has(&["reroute"]);
-                let is_open = !self.has_own_access(prefix) || is_alike;
-                let is_within = pattern.get("path").is_some_and(|it| Self::covers(prefix, it));
-                self.refuses(pattern) || is_within || is_open && !self.refuses(prefix)
-            }
-        };
-        if let Some(pattern) = patterns.iter().find(|it| wins(it)) {
-            return (pattern, None);
-        }
-        // Rule 7.
-        let is_explicit = |it: &&Table| is_exact(it) || it.get("skip-patterns") == Some("true");
-        let sends_files = self.to(prefix).starts_with("files:") && !prefix.has(&["reroute"]);
-        let is_skipped = sends_files && !prefixes.iter().any(is_explicit);
-        match patterns.first().filter(|it| is_skipped && self.leads_upstream(it, path)) {
-            Some(pattern) => (pattern, Some(prefix)),
-            None => (prefix, None),
-        }
-    }
-
-    fn leads_upstream(&self, route: &Table, path: &str) -> bool {
-        if !route.has(&["reroute"]) {
-            return self.forwards(route);
-        }
-        let target = rewritten(route, path);
-        let eligible = |it: &Table| !it.has(&["first"]) || self.refuses(it);
-        self.leads_upstream(self.select(&target, &eligible).0, &target)
+    /// Makes the request pass the checks of a combination, for one of its paths.
+    fn require(&mut self, combination: &Combination<'a>, path: &str) {
+        self.routes.extend(combination.tables().map(|table| (table, path.to_owned())));
+        self.near.extend(&combination.peers);
+        self.winners.push(self.site.routes.iter().position(|it| ptr::eq(it, combination.winner)));
     }
 
     /// Whether a path is below the `path` of a route.
-    fn covers(route: &Table, path: &str) -> bool {
+    pub(super) fn covers(route: &Table, path: &str) -> bool {
         let own = route.get("path").unwrap_or("/");
         path.strip_prefix(own).is_some_and(|rest| {
             let is_boundary = rest.starts_with('/') || own.ends_with('/');
@@ -196,7 +136,7 @@ impl<'a> Model<'a> {
     }
 
     /// With `is_loose`, a condition needs to hold for only one of several values.
-    fn matches(&self, route: &Table, path: &str, is_loose: bool) -> bool {
+    pub(super) fn matches(&self, route: &Table, path: &str, is_loose: bool) -> bool {
         let Request { method, client, query, cookies, .. } = self.request;
         route.0.iter().all(|&(key, value)| {
             let holds = |test: &dyn Fn(&str) -> bool| {
@@ -229,8 +169,9 @@ impl<'a> Model<'a> {
         })
     }
 
-    /// Rule 8: considers the other readings of a path whose route is `winner`.
-    fn read(&mut self, spelling: &str, winner: &'a Table, is_rerouted: bool) {
+    /// Considers the other readings of a path whose routes are `selected`.
+    fn read(&mut self, spelling: &str, selected: &Combination<'a>, is_rerouted: bool) {
+        let winner = selected.keys;
         let path = normalized(spelling);
         let mut near = Vec::new();
         let mut rivals = Vec::new();
@@ -238,18 +179,17 @@ impl<'a> Model<'a> {
         let split = normalized(&segments.collect::<Vec<_>>().join("/").replace("%2F", "/"));
         if split != path {
             let eligible = |it: &Table| !is_rerouted || !it.has(&["first"]) || self.refuses(it);
-            let [one, other] = [&path, &split].map(|it| self.select(it, &eligible));
-            rivals.extend([other.0].into_iter().chain(other.1));
-            let is_rewritten = winner.has(REWRITING) || other.0.has(REWRITING);
-            let is_guarded = one.1.or(other.1).is_some();
-            self.is_ambiguous |= is_rewritten || is_guarded || !agree(winner, other.0);
+            let other = self.combine(&split, &eligible);
+            let is_rewritten = winner.has(REWRITING) || other.keys.has(REWRITING);
+            self.is_ambiguous |= is_rewritten || !agree(winner, other.keys);
+            rivals.push(other);
         }
         let owner = |path: &str| self.protector(path);
         let unresolved = decoded(spelling);
         if unresolved != path || split != path {
             rivals.extend(unresolved.contains("/../").then(|| owner(&unresolved)));
             near.extend([owner(&unresolved), owner(&unresolved.replace("%2F", "/"))]);
-            near.extend(unresolved.contains("/..").then_some(&SITE));
+            near.extend(unresolved.contains("/..").then(|| Combination::of_one(&SITE)));
         }
         let lower = split.to_lowercase();
         let toggled = lower.strip_suffix('/').map_or_else(|| format!("{lower}/"), str::to_owned);
@@ -261,33 +201,40 @@ impl<'a> Model<'a> {
         readings.dedup();
         for route in self.site.routes.iter().filter(|it| !self.matches(it, &path, false)) {
             for reading in readings.iter().filter(|it| self.matches(route, it, true)) {
-                near.push(route);
-                let is_rival = reading.len() <= longest && ptr::eq(owner(reading), route);
-                rivals.extend(is_rival.then_some(route));
+                // The other routes of the request still apply beside it.
+                let beside = self.site.routes.iter().filter(|it| self.matches(it, &path, false));
+                near.extend([route].into_iter().chain(beside).map(Combination::of_one));
+                let combination = owner(reading);
+                let is_rival = reading.len() <= longest && ptr::eq(combination.winner, route);
+                if is_rival { &mut rivals } else { &mut near }.push(combination);
             }
         }
-        near.extend(&rivals);
+        near.extend(rivals.clone());
+        let near: Vec<_> = near.iter().flat_map(|it| it.tables().chain(it.peers.clone())).collect();
         // A rerouting route wins over the site and the path's owner in any spelling, and a client
         // may avoid listed routes.
         let is_exempt = |it: &Table| {
-            winner.has(&["reroute"]) && (ptr::eq(it, &SITE) || ptr::eq(it, owner(&path)))
+            winner.has(&["reroute"]) && (ptr::eq(it, &SITE) || ptr::eq(it, owner(&path).winner))
         };
-        rivals.retain(|it| !self.diverts(it) && !is_exempt(it) && !self.site.is_listed());
+        rivals
+            .retain(|it| !self.diverts(it.keys) && !is_exempt(it.winner) && !self.site.is_listed());
+        let has_additions = !selected.added.is_empty() || !selected.peers.is_empty();
         self.is_ambiguous |= near.iter().any(|it| {
             let is_guarded = winner.has(&["reroute"]) && self.access(it) != [None; 7];
             // A service can't be asked about every spelling.
             let is_enforced =
                 agree(it, winner) && !winner.has(REWRITING) && !self.is_on(it, "forward-auth");
-            self.refuses(it) || is_guarded || !(self.is_same_access(it, winner) || is_enforced)
+            let is_same = self.is_same_access(it, winner) && !has_additions;
+            self.refuses(it) || is_guarded || !(is_same || is_enforced)
         });
+        self.near.extend(near);
         // With a repeated parameter, a server could select any other route.
         let is_contested = |it: &Table| it.has(&["match-query"]) && self.matches(it, &path, true);
         if self.request.query.contains('&') && self.site.routes.iter().any(is_contested) {
             self.is_ambiguous = true;
-            near.extend(self.site.routes.iter().chain([&SITE]));
+            self.near.extend(self.site.routes.iter().chain([&SITE]));
         }
-        self.near.extend(near);
-        self.rivals.extend(rivals);
+        self.rivals.extend(rivals.iter().flat_map(Combination::tables));
     }
 
     /// docs/static-files.md: answers the request for `path`, rewritten to `target`.
@@ -332,7 +279,7 @@ impl<'a> Model<'a> {
         missing
     }
 
-    /// Rules 6 and 7: whether the file `name` below `root` is sent. Adds its own URLs' routes.
+    /// Returns whether the file `name` below `root` is sent. Adds its own URLs' routes.
     fn may_send(
         &mut self,
         route: &'a Table,
@@ -357,25 +304,26 @@ impl<'a> Model<'a> {
         let mut responder = None;
         for (url, is_alias) in urls {
             let is_script = url.contains(".php");
-            let (own, guard) = match is_page || is_alias {
-                true => self.select(&url, &|it| is_script || !self.diverts(it)),
-                false => (route, None),
+            let combination = match is_page || is_alias {
+                true => self.combine(&url, &|it| is_script || !self.diverts(it)),
+                false => Combination::of_one(route),
             };
-            self.read(&url, own, false);
+            let own = combination.keys;
+            self.read(&url, &combination, false);
             let sends = match self.to(own).strip_prefix("files:DIR") {
                 _ if own.has(&["reroute"]) => false,
                 Some(root) => file.starts_with(root) || !own.has(&["to"]),
                 None if self.refuses(own) => true,
                 None => self.to(own).starts_with("redirect:") && is_page && !is_script,
             };
-            let hidden = self.hidden_route(own, &url);
-            is_sent &= sends && hidden.is_none();
+            is_sent &= sends;
             responder = responder.or(Some(own));
-            self.is_undecided |= own.has(&["reroute"]) || hidden.is_some_and(|it| self.diverts(it));
-            for route in [own].into_iter().chain(guard).chain(hidden) {
+            self.is_undecided |= own.has(&["reroute"]);
+            self.near.extend(&combination.peers);
+            for route in combination.tables() {
                 // The service is not asked again about an index or fallback page.
                 let same = self.routes.iter().find(|it| self.is_same_access(it.0, route));
-                let same = same.filter(|_| !is_alias && sends && hidden != Some(route));
+                let same = same.filter(|_| !is_alias && sends);
                 self.routes.push((route, same.map_or(&url, |it| &it.1).clone()));
             }
         }
@@ -394,21 +342,6 @@ impl<'a> Model<'a> {
         urls.collect()
     }
 
-    /// Rule 7: returns the route that would forward the URL, if `route` merely inherits files.
-    fn hidden_route(&self, route: &Table, url: &str) -> Option<&'a Table> {
-        let is_script = url.contains(".php");
-        let hides = |it: &Table| {
-            let is_explicit = it.has(&["to", "reroute"]) || it.get("skip-patterns") == Some("true");
-            let is_protected = self.has_own_access(it) && !it.has(REWRITING);
-            !is_explicit && self.to(it).starts_with("files:") && (is_script || is_protected)
-        };
-        let remains = |it: &Table| {
-            !hides(it) && !self.to(it).starts_with("re") && (is_script || !self.diverts(it))
-        };
-        let other = hides(route).then(|| self.select(url, &remains).0)?;
-        (self.forwards(other) || other.has(&["reroute"])).then_some(other)
-    }
-
     /// Whether a route forwards this URL, and no route is explicitly set to send it as a file.
     pub(super) fn is_forwarded_script(&self, url: &str) -> bool {
         let routes = || self.site.routes.iter().filter(|it| self.matches(it, url, false));
@@ -416,13 +349,14 @@ impl<'a> Model<'a> {
             it.get("to").is_some_and(|to| to.starts_with("files:"))
                 || it.get("skip-patterns") == Some("true")
         };
-        url.contains(".php") && routes().any(|it| self.forwards(it)) && !routes().any(overrides)
+        url.contains(".php")
+            && routes().any(|it| it.has(&["to"]) && self.forwards(it))
+            && !routes().any(overrides)
     }
 
-    /// Returns the route whose checks protect a path.
-    pub(super) fn protector(&self, url: &str) -> &'a Table {
-        let (route, guard) = self.select(url, &|it| !self.diverts(it));
-        guard.unwrap_or(route)
+    /// Returns the routes whose checks protect a path.
+    pub(super) fn protector(&self, url: &str) -> Combination<'a> {
+        self.combine(url, &|it| !self.diverts(it))
     }
 
     /// Whether a route that is near the request, or overlaps one of its paths, requires TLS. For a
@@ -443,7 +377,7 @@ impl<'a> Model<'a> {
         self.request.scheme == "http" && self.setting(route, "plain") != Some("serve")
     }
 
-    /// Rule 4: returns the answers of the checks that the request fails.
+    /// Returns the answers of the checks that the request fails.
     pub(super) fn refusals(&self) -> Vec<Answer> {
         let mut refusals = Vec::new();
         for (route, path) in &self.routes {
@@ -463,18 +397,38 @@ impl<'a> Model<'a> {
         self.denial(route).or(self.refuses(route).then_some(Answer::Status(410)))
     }
 
-    fn denial(&self, route: &Table) -> Option<Answer> {
-        let [allow, deny] = ["allow", "deny"].map(|key| {
-            let file = self.setting(route, &format!("{key}-file")).unwrap_or_default();
+    /// Whether the lists of a route, or of its site, exclude the client.
+    fn excludes(&self, route: &Table) -> bool {
+        let longest = |table: &Table, key: &str| {
+            let file = table.get(&format!("{key}-file")).unwrap_or_default();
             let listed = NETWORK_FILES.iter().filter(|it| file.ends_with(it.0)).map(|it| it.1);
-            items(self.setting(route, key).unwrap_or_default())
-                .chain(listed)
-                .filter_map(|it| prefix_length(it, self.request.client))
-                .max()
-        });
-        if allow <= deny
-            && (deny.is_some() || self.is_on(route, "allow") || self.is_on(route, "allow-file"))
-        {
+            let networks = items(table.get(key).unwrap_or_default()).chain(listed);
+            networks.filter_map(|it| prefix_length(it, self.request.client)).max()
+        };
+        let is_denied = |table: &Table| {
+            longest(table, "deny").is_some_and(|denied| longest(table, "allow") <= Some(denied))
+        };
+        let has_allow = |table: &&Table| table.has(&["allow", "allow-file"]);
+        let tables = [Some(route), self.inherited_addresses(route)].into_iter().flatten();
+        let allowing = tables.clone().find(has_allow);
+        tables.clone().any(is_denied) || allowing.is_some_and(|it| longest(it, "allow").is_none())
+    }
+
+    /// Returns the site's keys, unless a route lifts their address lists.
+    fn inherited_addresses(&self, route: &Table) -> Option<&'a Table> {
+        // Only the tables for added restrictions have this `allow`.
+        let is_lifted =
+            route.get("deny") == Some("[]") || route.get("allow") == Some("['0.0.0.0/0']");
+        (!is_lifted).then_some(&self.site.keys)
+    }
+
+    /// Returns a value that is equal for routes whose address lists admit the same clients.
+    pub(super) fn addresses(&self, route: &Table) -> [Option<&'static str>; 4] {
+        ADDRESSES.map(|key| self.setting(route, key).filter(|value| *value != "[]"))
+    }
+
+    fn denial(&self, route: &Table) -> Option<Answer> {
+        if self.excludes(route) {
             return Some(Answer::Status(403));
         }
         let file = self.setting(route, "basic-auth").filter(|file| *file != "off")?;
@@ -507,11 +461,12 @@ impl<'a> Model<'a> {
         self.request.has_body && self.setting(route, "body-bytes") == Some("10B")
     }
 
-    /// Rule 2.
+    /// Returns the value of a route, or else the site's.
     pub(super) fn setting(&self, route: &Table, key: &str) -> Option<&'static str> {
         let is_replaced = match key {
             "fallback" | "try-files" => route.has(&["to"]),
-            _ if ADDRESSES.contains(&key) => route.has(&ADDRESSES),
+            _ if ADDRESSES.contains(&key) && self.inherited_addresses(route).is_none() => true,
+            "allow" | "allow-file" => route.has(&["allow", "allow-file"]),
             _ => false,
         };
         route.get(key).or_else(|| self.site.keys.get(key).filter(|_| !is_replaced))
@@ -525,11 +480,11 @@ impl<'a> Model<'a> {
         self.setting(route, "to").unwrap()
     }
 
-    fn forwards(&self, route: &Table) -> bool {
+    pub(super) fn forwards(&self, route: &Table) -> bool {
         self.to(route).starts_with("http:") && !route.has(&["reroute"])
     }
 
-    fn refuses(&self, route: &Table) -> bool {
+    pub(super) fn refuses(&self, route: &Table) -> bool {
         self.to(route) == "respond:410" && !route.has(&["reroute"])
     }
 
@@ -549,11 +504,16 @@ impl<'a> Model<'a> {
         self.refuses(route) || self.access(route) != [None; 7] && !route.has(&["reroute"])
     }
 
-    fn is_same_access(&self, one: &Table, other: &Table) -> bool {
-        self.access(one) == self.access(other)
+    pub(super) fn is_same_access(&self, one: &Table, other: &Table) -> bool {
+        let lists = |it: &Table| ADDRESSES.map(|key| it.get(key).filter(|value| *value != "[]"));
+        let is_inherited =
+            |it: &Table| lists(it) == [None; 4] || lists(it) == lists(&self.site.keys);
+        let has_same_lists =
+            lists(one) == lists(other) || (is_inherited(one) && is_inherited(other));
+        self.access(one) == self.access(other) && has_same_lists
     }
 
-    fn has_own_access(&self, route: &Table) -> bool {
+    pub(super) fn has_own_access(&self, route: &Table) -> bool {
         // In a site that refuses, inherited access control also counts as the route's own.
         let is_own = !self.is_same_access(route, &SITE) || self.refuses(&SITE);
         is_own && self.access(route) != [None; 7] && !route.has(&["reroute"])
