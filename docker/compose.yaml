@@ -39,7 +39,7 @@ x-confined: &confined
 
 x-engine: &engine
   <<: *confined
-  image: ${HSM_REGISTRY:-localhost}/hsm-engine:0.8.0
+  image: ${HSM_REGISTRY:-localhost}/hsm-engine:0.9.0
   user: "991:990"               # the sockets belong to the proxy's group
   network_mode: none
   tmpfs: [/tmp]                 # for the sessions of `hsm login`
@@ -118,7 +118,7 @@ services:
 
   proxy:
     <<: *confined
-    image: ${HSM_REGISTRY:-localhost}/hsm-proxy:0.8.0
+    image: ${HSM_REGISTRY:-localhost}/hsm-proxy:0.9.0
     extends: *builder
     command: [hsm-proxy, run, --config, /etc/hsm/site/proxy.toml]
     healthcheck:
