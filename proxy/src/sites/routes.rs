@@ -540,8 +540,9 @@ impl<'a, 'r> Lookup<'a, 'r> {
             for &index in own.exact.iter().filter(|&&index| accepts(index)) {
                 found(Rank::Leading, index);
             }
+            let mut others = own.exact.iter().chain(&own.prefix);
             if let Some(&index) = own.directory.iter().find(|&&index| accepts(index))
-                && !own.prefix.iter().any(|&it| entries[it].claims_path() && accepts(it))
+                && !others.any(|&it| entries[it].claims_path() && accepts(it))
             {
                 found(Rank::Leading, index);
             }
