@@ -90,6 +90,7 @@ pub use include::Include;
 pub use limits::Limits;
 pub use log::{LogField, LogFormat, LogSettings, LogTarget};
 pub use media_types::MediaType;
+pub(crate) use network::MAX_NETWORKS;
 pub use network::{ForwardedFile, Network, NetworkSet};
 use omissions::Omissions;
 use outline::Outline;

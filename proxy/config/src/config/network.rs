@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer};
 
 pub use set::NetworkSet;
 
-const MAX_NETWORKS: usize = 1_000;
+pub(crate) const MAX_NETWORKS: usize = 1_000;
 
 /// A network in CIDR notation (`10.0.0.0/8`, `2001:db8::/32`), or one address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, JsonSchema)]

@@ -377,6 +377,13 @@ impl RouteRule {
     }
 }
 
+impl RoutePath {
+    /// Whether it looks like a wildcard, a placeholder or a regular expression.
+    pub(crate) fn has_foreign_syntax(&self) -> bool {
+        RouteRule { path: Some(self.clone()), ..RouteRule::default() }.syntax_warning().is_some()
+    }
+}
+
 impl SiteSettings {
     /// Returns these settings with the keys of several routes. A later route overrides an earlier
     /// one. Restrictions don't combine in this way: see [`Combination`].

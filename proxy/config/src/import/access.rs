@@ -6,12 +6,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
 use super::action::Keys;
+use super::budget::Budget;
 use super::explore::Check;
 use super::headers;
 use super::notes::{Note, Notes};
 use super::scope::Scope;
 use super::syntax::Directive;
 use super::variables::{self, Variables};
+use crate::config::{self, MAX_NETWORKS};
 
 /// The headers that the proxy sends to an authentication service, with their values in nginx.
 const AUTH_HEADERS: &[(&str, &[&str])] = &[
@@ -132,6 +134,64 @@ pub(super) fn addresses(scope: &Scope<'_>) -> Result<Addresses, Note> {
     Ok(Addresses::Some(keys))
 }
 
+/// Returns the value of `allow` that admits all clients.
+pub(super) fn everybody() -> Vec<String> {
+    Network::ALL.iter().map(ToString::to_string).collect()
+}
+
+/// Whether the lists in `own` refuse all clients that the `deny` in `other` refuses. There may be
+/// false negatives.
+pub(super) fn makes_redundant(own: &Keys, other: &Keys, budget: &Budget) -> bool {
+    let set = |keys: &Keys, key| {
+        let networks = keys.list(key);
+        budget.step(2 * networks.len());
+        HashSet::<String>::from_iter(networks)
+    };
+    let denied = set(other, "deny");
+    if denied.is_empty() {
+        return true;
+    }
+    // A narrower network in `allow` is an exception to `deny`.
+    let mut exceptions = set(other, "allow");
+    exceptions.extend(everybody());
+    denied.is_subset(&set(own, "deny")) && set(own, "allow").is_subset(&exceptions)
+}
+
+/// Returns an `allow` that admits the same clients as `allow` and `deny` together, unless it would
+/// be too long.
+pub(super) fn admitted(lists: &Keys, budget: &Budget) -> Option<Vec<String>> {
+    let mut rules = Vec::new();
+    for (key, is_allowed) in [("deny", false), ("allow", true)] {
+        for text in lists.list(key) {
+            let canonical = text.parse::<config::Network>().ok()?.canonical();
+            rules.push((Network::parse(&canonical.to_string())?, is_allowed));
+        }
+    }
+    let allows_others = lists.get("allow").is_none();
+    let mut admitted = Vec::new();
+    let mut pending = Vec::from(Network::ALL.map(|all| (all, allows_others, rules.clone())));
+    pending.reverse();
+    // Halves each network until no rule divides it.
+    while let Some((network, mut is_allowed, mut rules)) = pending.pop() {
+        if !budget.step(4 + rules.len()) || admitted.len() > MAX_NETWORKS {
+            return None;
+        }
+        if let Some((_, own)) = rules.iter().find(|(other, _)| *other == network) {
+            is_allowed = *own;
+        }
+        rules.retain(|(it, _)| it.length > network.length && it.widen(network.length) == network);
+        // The proxy would read these addresses as IPv4.
+        let is_mapped = network.length >= 96 && network.address != network.address.to_canonical();
+        if rules.iter().any(|(_, inner)| *inner != is_allowed) {
+            let [low, high] = network.halves();
+            pending.extend([(high, is_allowed, rules.clone()), (low, is_allowed, rules)]);
+        } else if is_allowed && !is_mapped {
+            admitted.push(network.to_string());
+        }
+    }
+    (admitted.len() <= MAX_NETWORKS).then_some(admitted)
+}
+
 /// Translates `auth_basic`. A relative file name starts at `directory`.
 pub(super) fn basic_auth(
     scope: &Scope<'_>,
@@ -216,6 +276,17 @@ impl Network {
     /// Returns the network with a shorter prefix that contains this one.
     fn widen(self, length: u32) -> Self {
         Self { address: truncate(self.address, length), length }
+    }
+
+    /// Splits a network that has more than one address.
+    fn halves(self) -> [Self; 2] {
+        let length = self.length + 1;
+        let bit = address_bits(self.address) - length;
+        let high = match self.address {
+            IpAddr::V4(address) => Ipv4Addr::from_bits(address.to_bits() | (1 << bit)).into(),
+            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() | (1 << bit)).into(),
+        };
+        [self.address, high].map(|address| Self { address, length })
     }
 }
 

@@ -91,7 +91,7 @@ impl Trust {
     }
 }
 
-fn tests_address(Route { selector, action }: &Route<'_>) -> bool {
+fn tests_address(Route { selector, action, .. }: &Route<'_>) -> bool {
     selector.get("match-clients").is_some() || !action.keys.select(&["allow", "deny"]).is_empty()
 }
 

@@ -106,6 +106,11 @@ impl Regex {
         Self::literal(text, Some(Token::Syntax("$".to_owned())), budget)
     }
 
+    /// Like [`Self::starting_with`], and captures the rest of the text.
+    pub(super) fn capturing_after(prefix: &str, budget: &Budget) -> Self {
+        Self::literal(prefix, Some(Token::Syntax("(.*)".to_owned())), budget)
+    }
+
     fn literal(text: &str, end: Option<Token>, budget: &Budget) -> Self {
         let start = std::iter::once(Token::Syntax("^".to_owned()));
         let tokens = start.chain(text.bytes().map(Token::Literal)).chain(end).collect();

@@ -11,6 +11,7 @@ use super::budget::Budget;
 use super::explore::{Check, Test, intersect};
 use super::notes::{Note, Notes};
 use super::pcre::Regex;
+use super::placeholders::{self, Spelling};
 use crate::prefix_map::PrefixMap;
 
 /// The most earlier routes that one may be joined with.
@@ -68,9 +69,20 @@ pub(super) struct Route<'a> {
     /// The keys that select requests.
     pub(super) selector: Keys,
     pub(super) action: Action<'a>,
+    /// Text that all of its paths start with.
+    pub(super) prefix: String,
+    pub(super) matcher: Matcher,
 }
 
 impl Route<'_> {
+    pub(super) fn is_first(&self) -> bool {
+        self.selector.get("first").is_some()
+    }
+
+    pub(super) fn skips_patterns(&self) -> bool {
+        self.selector.get("skip-patterns") == Some(&true.into())
+    }
+
     /// If the route has just one pattern or condition, returns its key, the name that it tests, and
     /// its regular expression.
     fn single_test(&self) -> Option<(&'static str, &str, &str)> {
@@ -154,27 +166,32 @@ impl<'a> Entry<'a> {
         let Case { tests, mut action } = case;
         // A prefix that is replaced must be the route's path.
         let from = action.rewrite.as_ref().map(|rewrite| rewrite.from.clone());
-        let from =
-            from.filter(|it| it.starts_with(&self.path) && self.common_prefix().starts_with(it));
-        let path = from.as_ref().unwrap_or(&self.path);
+        let prefix = self.common_prefix();
+        let from = from.filter(|it| it.starts_with(&self.path) && prefix.starts_with(it));
+        let mut path = from.as_deref().unwrap_or(&self.path);
+        let mut matcher = self.matcher.clone();
+        let mut exceptions = Vec::new();
+        if placeholders::has_placeholder(path) {
+            let Spelling { pattern, outside } =
+                placeholders::spell(path, &matcher, &mut action, notes);
+            exceptions.extend(outside);
+            path = if placeholders::has_placeholder(&self.path) { "/" } else { &self.path };
+            matcher = Matcher::Pattern(pattern);
+        }
         let mut selector = Keys::default();
-        if path != "/" || !self.is_pattern() || action.rewrite.is_some() {
-            selector.set("path", &**path);
+        if path != "/" || !matches!(matcher, Matcher::Pattern(_)) || action.rewrite.is_some() {
+            selector.set("path", path);
         }
         let is_within_segment = |it: &Rewrite| it.apply(path).is_some_and(|it| !it.ends_with('/'));
         if !path.ends_with('/') || action.rewrite.as_ref().is_some_and(is_within_segment) {
             selector.set("match", "prefix");
         }
-        let mut exceptions = Vec::new();
-        match &self.matcher {
+        match &matcher {
             Matcher::Exact => selector.set("match", "exact"),
-            // Only a route with restrictions skips patterns by default.
-            Matcher::Prefix { skips_patterns: Some(skips) }
-                if *skips || action.is_fixed() || !action.checks().is_empty() =>
-            {
-                selector.set("skip-patterns", *skips);
+            Matcher::Prefix { skips_patterns: Some(skips) } => {
+                selector.set("skip-patterns", *skips)
             }
-            Matcher::Prefix { .. } => {}
+            Matcher::Prefix { skips_patterns: None } => {}
             Matcher::Pattern(regex) => {
                 let allowed = regex.allowed_dotfiles();
                 selector.set("pattern", if allowed.is_some() { r"/\." } else { regex.as_str() });
@@ -195,8 +212,8 @@ impl<'a> Entry<'a> {
         if let Some(problem) = problem {
             action = Action::refusal(action.source, Note::refused(action.source, problem), notes);
         }
-        notes.budget.hold(2 * selector.size());
-        Route { selector, action }
+        notes.budget.hold(2 * selector.size() + prefix.len());
+        Route { selector, action, prefix, matcher }
     }
 
     /// Makes a pattern skip the paths with these prefixes.

@@ -21,6 +21,7 @@ use super::globals::Globals;
 use super::location::{Kind, Location};
 use super::notes::{Note, Notes};
 use super::pcre::Regex;
+use super::placeholders::has_placeholder;
 use super::route_table::{self, Entry, Matcher, Route};
 use super::script::{LOSSY_PATTERN, TOO_MANY_OUTCOMES};
 use super::server::Server;
@@ -180,7 +181,7 @@ impl<'a> Flattener<'a, '_> {
                 && std::ptr::eq(root.find(path), location)
             {
                 let (_, cases) = self.translate(location, path, &Matcher::Exact);
-                if is_route_path(path) {
+                if is_valid_path(path) {
                     entries.push(Entry { path: path.to_owned(), matcher: Matcher::Exact, cases });
                 } else {
                     refusals.push(self.unsupported_path(location, Regex::equal_to(path, budget)));
@@ -195,7 +196,12 @@ impl<'a> Flattener<'a, '_> {
         });
         // A prefix sorts before the longer ones that start with it.
         let paths: BTreeSet<_> = prefixes.chain(["/"]).collect();
-        let unsupported = paths.iter().copied().filter(|path| !is_route_path(path));
+        // These become patterns, which the prefixes around them must not skip.
+        let exact = locations.iter().filter_map(|location| match location.kind {
+            Kind::Exact(path) => Some(path).filter(|path| has_placeholder(path)),
+            _ => None,
+        });
+        let unsupported = paths.iter().copied().filter(|path| !is_route_path(path)).chain(exact);
         let unsupported = PrefixMap::from_indexed(unsupported.enumerate());
         let priority = self.priority_patterns.iter().map(|entry| entry.path.as_str());
         let priority = PrefixMap::from_indexed(priority.enumerate());
@@ -247,7 +253,7 @@ impl<'a> Flattener<'a, '_> {
             return None;
         }
         let group = |role, patterns| Group { path, role, patterns, exceptions: Vec::new() };
-        if !is_route_path(path) {
+        if !is_valid_path(path) {
             let refusal = self.unsupported_path(location, Regex::starting_with(path, self.budget));
             groups.push(group(Role::Final, vec![refusal]));
             return None;
@@ -270,16 +276,20 @@ impl<'a> Flattener<'a, '_> {
         let can_share = (levels.is_empty() || !shared.is_empty())
             && path.len() <= MAX_EXCEPTION_LEN
             && unwanted.iter().all(|&index| groups[index].exceptions.len() < MAX_EXCEPTIONS);
-        if can_share && !skips {
+        let is_shared = can_share && !skips;
+        let is_pattern = has_placeholder(path);
+        if is_pattern || !(is_shared || skips) {
+            let matcher = Matcher::Pattern(self.variables.regex("^/", false));
+            self.budget.hold(cases.iter().map(Case::size).sum());
+            script_patterns.push(Entry { path: path.to_owned(), matcher, cases: cases.clone() });
+        }
+        if is_shared {
             wanted.truncate(wanted.len() - shared.len());
             unwanted.iter().for_each(|&index| groups[index].exceptions.push(path));
             if !script_patterns.is_empty() {
                 groups.push(group(Role::Script, script_patterns));
             }
         } else if !skips {
-            let matcher = Matcher::Pattern(self.variables.regex("^/", false));
-            self.budget.hold(cases.iter().map(Case::size).sum());
-            script_patterns.push(Entry { path: path.to_owned(), matcher, cases: cases.clone() });
             groups.push(group(Role::Final, script_patterns));
         }
         for level in wanted.into_iter().rev() {
@@ -288,9 +298,10 @@ impl<'a> Flattener<'a, '_> {
         }
         let has_patterns = !outer.is_empty()
             || groups.last().is_some_and(|last| last.path == path)
-            || !self.priority_patterns.is_empty();
+            || !self.priority_patterns.is_empty()
+            || !may_skip;
         let matcher = Matcher::Prefix { skips_patterns: has_patterns.then_some(skips) };
-        Some(Entry { path: path.to_owned(), matcher, cases })
+        (!is_pattern).then(|| Entry { path: path.to_owned(), matcher, cases })
     }
 
     /// Returns the routes of a regex location, for the paths with this prefix.
@@ -426,7 +437,7 @@ impl<'a> Flattener<'a, '_> {
     fn slash_redirect(&self, location: &Location<'a>) -> Option<Entry<'a>> {
         let root = self.handlers.root;
         let directory = location.kind.path()?;
-        let path = directory.strip_suffix('/').filter(|path| is_route_path(path))?;
+        let path = directory.strip_suffix('/').filter(|path| is_valid_path(path))?;
         let has_upstream = ["proxy_pass", "grpc_pass", "fastcgi_pass", "scgi_pass", "uwsgi_pass"]
             .iter()
             .any(|name| !location.scope.own(name).is_empty());
@@ -493,6 +504,11 @@ fn remove_automatic_redirects(entries: &mut Vec<Entry<'_>>) {
     });
 }
 
-fn is_route_path(path: &str) -> bool {
+fn is_valid_path(path: &str) -> bool {
     path.parse::<RoutePath>().is_ok()
+}
+
+/// Whether a route can have this text as its `path`, rather than in a pattern.
+fn is_route_path(path: &str) -> bool {
+    is_valid_path(path) && !has_placeholder(path)
 }

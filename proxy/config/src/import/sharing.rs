@@ -36,11 +36,9 @@ pub(super) struct Member {
 /// The table that gets the shared settings.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Parent {
-    /// A site, with the index of the route whose destination it has. With `follows_root`, it gets
-    /// all settings of that route that the others can override.
+    /// A site. It gets all settings of the route `leader` that the others can override.
     Site {
-        root: Option<usize>,
-        follows_root: bool,
+        leader: Option<usize>,
     },
     Defaults,
 }
@@ -141,19 +139,28 @@ impl Member {
     }
 }
 
-/// Removes the settings that `members` can share, and returns them.
+/// Removes the restrictions that the routes of a site can share, and returns them. `root` is the
+/// route whose destination the site has.
+pub(super) fn share_access(members: &mut [Member], root: Option<usize>, budget: &Budget) -> Keys {
+    let mut shared = Keys::default();
+    if budget.step(members.iter().map(|member| 20 + member.keys.size() / 16).sum()) {
+        for setting in ACCESS {
+            shared.extend(share_setting(members, setting, root, Parent::Site { leader: root }));
+        }
+    }
+    shared
+}
+
+/// Removes the other settings that `members` can share, and returns them.
 pub(super) fn share(members: &mut [Member], parent: Parent, budget: &Budget) -> Keys {
     let mut shared = Keys::default();
     if !budget.step(members.iter().map(|member| 40 + member.keys.size() / 8).sum()) {
         return shared;
     }
-    let mut leader = None;
-    if let Parent::Site { root, follows_root } = parent {
-        for setting in ACCESS {
-            shared.extend(share_setting(members, setting, root, parent));
-        }
-        leader = root.filter(|_| follows_root);
-    }
+    let leader = match parent {
+        Parent::Site { leader } => leader,
+        Parent::Defaults => None,
+    };
     for setting in SETTINGS {
         shared.extend(share_setting(members, setting, leader, parent));
     }

@@ -10,7 +10,7 @@ use super::notes::{Note, Notes};
 use super::route_table::Route;
 use super::sharing::{self, Member, Parent, Uses};
 use super::syntax::Directive;
-use super::{plain, settings, units};
+use super::{isolation, plain, settings, units};
 use crate::config::Config;
 
 /// The keys that a route with its own `to` does not inherit.
@@ -51,9 +51,12 @@ impl<'a> Site<'a, '_> {
             settings::keep_tunnels(&mut member.keys, self.timeouts);
         }
         let root = routes.iter().position(|route| self.can_be_site(route));
-        let [by_root, by_majority] = [true, false].map(|follows_root| {
+        let access = sharing::share_access(&mut members, root, budget);
+        isolation::isolate(&mut routes, &mut members, &access, root, self.notes);
+        let [by_root, by_majority] = [root, None].map(|leader| {
             let mut members = members.clone();
-            let shared = sharing::share(&mut members, Parent::Site { root, follows_root }, budget);
+            let mut shared = access.clone();
+            shared.extend(sharing::share(&mut members, Parent::Site { leader }, budget));
             self.assemble(&routes, members, root, shared)
         });
         // Settings beside their destination are easier to read, and worth a few lines.
@@ -69,11 +72,9 @@ impl<'a> Site<'a, '_> {
         shared: Keys,
     ) -> SiteTables {
         let mut site = self.table(self.hosts.to_vec());
-        let mut inherited = None;
         if let Some(Route { action, .. }) = root.map(|root| &routes[root]) {
             site.keys.extend(action.keys.select(&DESTINATION));
             site.comments.extend(action.refusal.as_ref().map(ToString::to_string));
-            inherited = (!action.is_fixed() && !action.serves_files()).then(|| action.to());
         } else {
             site.keys.set("to", "respond:404");
         }
@@ -82,18 +83,12 @@ impl<'a> Site<'a, '_> {
             site.keys.set("plain", "serve");
         }
         let uses = members.iter().fold(0, |all, member| all | member.uses);
-        let serves_plain_pattern = routes.iter().any(|Route { selector, action }| {
-            selector.get("pattern").is_some() && action.keys.get("plain").is_some()
-        });
         let mut tables = Vec::new();
         for (index, (route, Member { mut keys, .. })) in routes.iter().zip(members).enumerate() {
-            if root == Some(index) {
-                keys.remove(&DESTINATION);
-                if keys.is_empty() && route.selector.get("skip-patterns") != Some(&true.into()) {
-                    continue;
-                }
-            } else if inherited == Some(route.action.to()) && keys.iter().count() > 1 {
-                keys.remove(&["to"]);
+            // Every route keeps its `to`. Without it, its settings would apply to other routes.
+            let has_settings = keys.iter().any(|(key, _)| !DESTINATION.contains(key));
+            if root == Some(index) && !has_settings && !route.skips_patterns() {
+                continue;
             }
             // `stall` is the default of `tunnel-idle`.
             let time = |key| units::time(keys.get(key)?.as_str()?);
@@ -101,16 +96,7 @@ impl<'a> Site<'a, '_> {
             if is_implied && site.keys.get("tunnel-idle").is_none() {
                 keys.remove(&["tunnel-idle"]);
             }
-            // Only a prefix that refuses, redirects plain HTTP or has its own access control skips
-            // patterns by default.
-            let is_open = route.action.status().is_none_or(|status| status < 400)
-                && keys.select(&["allow", "deny", "basic-auth", "forward-auth"]).is_empty()
-                && !serves_plain_pattern;
-            let mut table = self.route_table(route, keys);
-            if is_open && route.selector.get("skip-patterns") == Some(&false.into()) {
-                table.keys.remove(&["skip-patterns"]);
-            }
-            tables.push(table);
+            tables.push(self.route_table(route, keys));
         }
         SiteTables { site, routes: tables, uses }
     }
@@ -122,7 +108,7 @@ impl<'a> Site<'a, '_> {
         table
     }
 
-    fn route_table(&self, Route { selector, action }: &Route<'_>, keys: Keys) -> Table {
+    fn route_table(&self, Route { selector, action, .. }: &Route<'_>, keys: Keys) -> Table {
         let mut table = Table::new("[[route]]", action.source, Keys::default());
         table.comments.extend(action.refusal.as_ref().map(ToString::to_string));
         table.keys.set("site", self.hosts[0].as_str());

@@ -29,6 +29,8 @@ fn the_cost_is_in_proportion_to_the_locations() {
     for part in [
         r"location /N/ { root /N; } location ~ \.N$ { root /a; }",
         r"location /N/ { root /a; try_files $uri /a.html; } location ~ ^/N/a(.+) { return 204; }",
+        r"location /N/ { deny 10.0.0.1; root /a; } location ~ \.N$ { deny 10.0.0.1; root /a; }
+          location = /N { root /a; }",
         r"rewrite ^/old/N$ /N permanent; location = /N { return 204; }",
         "location /N/ { auth_request /N; proxy_pass http://aN; }
          location = /N { internal; proxy_pass http://b; }",

@@ -19,7 +19,7 @@ use super::listen::{self, HTTPS_PORT, reaches};
 use super::listeners::Listener;
 use super::names::Names;
 use super::notes::{Note, Notes};
-use super::route_table::Route;
+use super::route_table::{Matcher, Route};
 use super::routes::{self, Request};
 use super::scope::Scope;
 use super::server::Server;
@@ -546,7 +546,9 @@ impl<'a> Translator<'a, '_> {
     fn refuse_all(&self, server: &Server<'a>, reason: Note) -> Vec<Route<'a>> {
         let mut selector = Keys::default();
         selector.set("path", "/");
-        vec![Route { selector, action: Action::refusal(server.directive, reason, self.notes) }]
+        let action = Action::refusal(server.directive, reason, self.notes);
+        let matcher = Matcher::Prefix { skips_patterns: None };
+        vec![Route { selector, action, prefix: "/".to_owned(), matcher }]
     }
 
     /// Reports an upstream that gets one of a site's `hosts` on an address of the proxy itself.

@@ -5,6 +5,7 @@ use proptest::prelude::{Just, ProptestConfig, Strategy, any, prop_assert, prop_o
 use proptest::sample::select;
 
 use super::*;
+use crate::config::Restriction;
 
 /// Directives that may restrict requests, and have no equivalent.
 const RESTRICTIONS: [&str; 12] = [
@@ -20,6 +21,19 @@ const RESTRICTIONS: [&str; 12] = [
     "if (-x /maintenance) { rewrite ^ /a last; }",
     "if ($time_iso8601 !~ T0) { return 451; }",
     "fastcgi_pass a:1;",
+];
+
+const CLIENTS: [&str; 4] = ["10.0.0.1", "10.1.0.1", "192.0.2.1", "2001:db8::1"];
+
+/// Address rules, and whether they admit each of the [`CLIENTS`].
+const ADDRESS_RULES: [(&str, [bool; 4]); 7] = [
+    ("allow all;", [true; 4]),
+    ("allow 10.0.0.0/8; deny all;", [true, true, false, false]),
+    ("deny 10.1.0.0/16; allow 10.0.0.0/8; deny all;", [true, false, false, false]),
+    ("deny 10.0.0.0/8;", [false, false, true, true]),
+    ("deny 10.0.0.0/8; deny 2001:db8::/32;", [false, false, true, false]),
+    ("allow 10.1.0.0/16; deny 10.0.0.0/8;", [false, true, true, true]),
+    ("deny 192.0.2.0/24;", [true, true, false, true]),
 ];
 
 const PREFIXES: [&str; 7] = ["/", "/a", "/a/", "/a/b", "/a/b/", "/b/", "/."];
@@ -201,6 +215,26 @@ fn import_nodes(nodes: &[Node]) -> (Imported, Site) {
     (imported, site)
 }
 
+/// Gives the longest paths a placeholder.
+fn add_placeholders(nodes: &mut [Node]) {
+    for node in nodes {
+        if let Selector::Exact(path) | Selector::Prefix(path, _) = &mut node.selector {
+            *path = match *path {
+                "/a/b" => "/a/*",
+                "/a/b/" => "/a/*/",
+                other => other,
+            };
+        }
+        add_placeholders(&mut node.children);
+    }
+}
+
+/// Returns the address rule of an upstream's location, and whether that has a password.
+fn checks_of(upstream: &str, choices: &[(usize, bool)]) -> (usize, bool) {
+    let hash = upstream.bytes().fold(0, |hash, byte| 7 * hash + usize::from(byte & 7));
+    choices[hash % choices.len()]
+}
+
 proptest! {
     #![proptest_config(ProptestConfig {
         failure_persistence: None,
@@ -217,6 +251,55 @@ proptest! {
                 !actual.starts_with("http://") || Some(&actual) == expected(&nodes, &path).as_ref(),
                 "{path}: {actual}\n{}\n{}", format(&nodes), imported.text
             );
+        }
+    }
+
+    #[test]
+    fn a_request_gets_the_checks_of_only_its_location(
+        mut nodes in nodes(true),
+        choices in vec((0..ADDRESS_RULES.len(), any::<bool>()), 1..12),
+        has_placeholders in any::<bool>(),
+    ) {
+        if has_placeholders {
+            add_placeholders(&mut nodes);
+        }
+        let text = format(&nodes);
+        let lines = text.lines().map(|line| match line.split_once("http://") {
+            Some((_, id)) => {
+                let (rule, has_password) = checks_of(id.trim_end_matches(';'), &choices);
+                let realm = if has_password { "Staff" } else { "off" };
+                format!("{line} {} auth_basic {realm};\n", ADDRESS_RULES[rule].0)
+            }
+            None => format!("{line}\n"),
+        });
+        let text: String = lines.collect();
+        let imported = Imported::server(&format!("auth_basic_user_file /users; {text}"));
+        let site = imported.site();
+        for path in paths() {
+            let path = if has_placeholders { path.replace("/a/b", "/a/*") } else { path };
+            let expected = expected(&nodes, &path).unwrap();
+            let Some(id) = expected.strip_prefix("http://") else { continue };
+            let actual = outcome(&site, &path);
+            let request = http::Request::get(&path).body(()).unwrap().into_parts().0;
+            let held = HeldEntries::default();
+            let context = || format!("{path}: {actual}, {expected}\n{text}\n{}", imported.text);
+            // Another reading of the path may be refused, or have other checks.
+            if ["400", "404", &format!("301 {path}/")].contains(&&*actual) {
+                continue;
+            }
+            prop_assert!(actual == expected, "{}", context());
+            let entry = site.routes.find(&request, &held).ok().unwrap().entry;
+            let own = entry.map_or(&site.access, |entry| &entry.access).as_deref();
+            let added = entry.iter().flat_map(|entry| &entry.added_access).map(|it| &it.access);
+            let admits = |client: &str| {
+                added.clone().chain(own).all(|access| access.allows(client.parse().unwrap()))
+            };
+            let has_password = own.is_some_and(|access| access.basic_auth.is_some());
+            let (rule, needs_password) = checks_of(id, &choices);
+            prop_assert!(CLIENTS.map(admits) == ADDRESS_RULES[rule].1, "{}", context());
+            prop_assert!(has_password == needs_password, "{}", context());
+            let mut additions = entry.iter().flat_map(|it| &it.combination.additions.restrictions);
+            prop_assert!(additions.all(|it| it.kind != Restriction::Password), "{}", context());
         }
     }
 

@@ -270,3 +270,103 @@ fn a_location_states_the_checks_that_it_does_not_share_with_an_enclosing_one() {
     let imported = Imported::server(&format!("allow 10.0.0.0/8; deny all; {locations}"));
     imported.assert_settings("/admin/upload/", "allow = ['10.0.0.0/8']", &["deny"]);
 }
+
+#[test]
+fn a_location_lifts_only_the_restrictions_that_it_could_get() {
+    let imported = Imported::server(&format!(
+        r"auth_basic_user_file /users;
+          location / {{ {PASS} http://a; }}
+          location ^~ /a/ {{ allow ::1; deny all; {PASS} http://a; }}
+          location /b/ {{ {PASS} http://b; }}
+          location = /c {{ {PASS} http://b; }}
+          location = /c.pdf {{ {PASS} http://b; }}
+          location ~ \.pdf$ {{ auth_basic Staff; {PASS} http://a; }}
+          location ~ \.css$ {{ {PASS} http://b; }}"
+    ));
+    imported.assert_settings("/c.pdf", "basic-auth = 'off'", &[]);
+    assert_eq!(imported.text.matches("\"off\"").count(), 1, "{}", imported.text);
+    assert_eq!(imported.text.matches("skip-patterns").count(), 1, "{}", imported.text);
+    assert!(!imported.text.contains("deny"), "{}", imported.text);
+}
+
+#[test]
+fn a_deny_list_that_replaces_another_becomes_an_allow_list() {
+    let import = |rules: &str| {
+        Imported::server(&format!(
+            "deny 10.0.0.0/8; location / {{ {PASS} http://a; }}
+             location /a {{ {rules} {PASS} http://a; }}"
+        ))
+    };
+    for (rules, expected) in [
+        ("deny 128.0.0.0/2;", "allow = ['0.0.0.0/1', '192.0.0.0/2', '::/0']\ndeny = []"),
+        ("deny ::ffff:128.0.0.0/97;", "allow = ['0.0.0.0/1', '::/0']\ndeny = []"),
+        ("deny 10.0.0.0/9; allow 10.0.0.0/8; deny all;", "allow = ['10.128.0.0/9']\ndeny = []"),
+        ("allow 10.1.0.0/16; deny all;", "allow = ['10.1.0.0/16']\ndeny = []"),
+        ("deny 10.0.0.0/8; deny ::1;", "deny = ['10.0.0.0/8', '::1']"),
+    ] {
+        let imported = import(rules);
+        imported.assert_settings("/a", expected, &[]);
+        assert_eq!(imported.exit_code, 0, "{}", imported.text);
+    }
+    // Its neighbour is the network of the IPv4-mapped addresses.
+    let imported = import("deny 0.0.0.0/0; deny ::fffe:0:0/96;");
+    assert!(!imported.text.contains("::ffff:0"), "{}", imported.text);
+
+    let long: String = (1..20).map(|n| format!("deny {n}::1;")).collect();
+    let imported = import(&long);
+    assert_eq!(imported.settings("/a")["deny"].as_array().unwrap().len(), 19);
+    imported.assert_note("changed: location: its `deny` list is too long");
+}
+
+#[test]
+fn a_plain_location_is_served_below_one_that_needs_tls() {
+    let tls = format!("location / {{ {PASS} http://a/v/; }}");
+    let plain: String = (0..4).map(|n| format!("location /{n}/ {{ return 200; }}")).collect();
+    let imported = Imported::new(&format!(
+        "{} server {{ listen 80; server_name a.example; {plain}
+                      location / {{ return 301 https://$host$request_uri; }} }}",
+        server("a.example", &tls)
+    ));
+    assert_eq!(imported.settings("/")["plain"].as_str(), Some("redirect"), "{}", imported.text);
+    assert_eq!(imported.table()["route"][0].get("plain"), Some(&"serve".into()));
+}
+
+#[test]
+fn a_path_that_looks_like_a_placeholder_is_matched_literally() {
+    let imported = Imported::server(&format!(
+        r"location / {{ {PASS} http://a; }}
+          location /a/* {{ deny all; }}
+          location /b$ {{ deny all; }}
+          location /b$/ {{ {PASS} http://b; }}
+          location ^~ /c/ {{ {PASS} http://c; }}
+          location = /c/[id] {{ return 410; }}
+          location = /c/:id {{ {PASS} http://c/one; }}
+          location /d/:id/ {{ allow ::1; deny all; {PASS} http://d/v/; }}
+          location /e/.* {{ return 404; location ~ \.js$ {{ {PASS} http://e; }} }}
+          location ~ ^/f/\*/ {{ allow ::1; deny all; rewrite ^/f/\*/(.*) /$1 break; {PASS} http://f; }}"
+    ));
+    imported.assert_outcomes(&[
+        ("/a/*x", "403"),
+        ("/a/x", "http://a"),
+        ("/b$x", "403"),
+        ("/b$/x", "http://b"),
+        ("/c/%5Bid%5D", "410"),
+        ("/c/i", "http://c"),
+        ("/c/:id?q", "http://c /one?q"),
+        ("/d/:id/x%0Ay?q", "http://d /v/x%0Ay?q"),
+        ("/d/:id", "301 /d/:id/"),
+        ("/e/.*", "404"),
+        ("/e/.*/x.js", "http://e"),
+        ("/e/x.js", "http://a"),
+        ("/f/*/x", "http://f /x"),
+    ]);
+    assert_eq!(imported.exit_code, 2, "{}", imported.text);
+
+    let long = "x".repeat(100);
+    let imported = Imported::server(&format!(
+        r"location / {{ {PASS} http://a; }}
+          location /{long}* {{ location ~ \.js$ {{ {PASS} http://b; }} }}"
+    ));
+    imported.assert_outcomes(&[(&format!("/{long}*.js"), "403"), ("/x.js", "http://a")]);
+    imported.assert_note("refused: location: a route can't have this path");
+}
