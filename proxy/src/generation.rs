@@ -32,7 +32,6 @@ use crate::certs::served::SiteCertificates;
 use crate::config::{HostPattern, Limits, Network, TicketKeySource, Timeouts};
 use crate::file_loader::LoadedFiles;
 use crate::files::RequiredRoots;
-use crate::finding::{Finding, Severity};
 use crate::observe::access_log::AccessLog;
 use crate::observe::traces::Exporter;
 use crate::peers::clients::Clients;

@@ -19,7 +19,6 @@ use crate::certs::served::SiteCertificates;
 use crate::challenges::Challenges;
 use crate::config::{Config, LogSettings, RouteRule, SiteSettings, Variable};
 use crate::file_loader::{Effect, FileLoader, FileProblem, Unusable};
-use crate::finding::{Finding, Kind};
 use crate::http::alt_svc::AltSvc;
 use crate::http::headers::LoadBalancers;
 use crate::metrics::{GenerationGuard, Metrics};

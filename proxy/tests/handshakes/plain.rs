@@ -129,7 +129,7 @@ fn routes_override_their_site_in_both_directions() {
             "[[route]]; site = 'a.example'; path = '/crl/own/'; plain = 'serve'; allow = []; ",
             &site("b.example", "cert = 'p256'; plain = 'serve'", "b"),
             "[[route]]; site = 'b.example'; path = '/login'; plain = 'redirect'; ",
-            "[[route]]; site = 'b.example'; suffix = ['.css']; ",
+            "[[route]]; site = 'b.example'; suffix = ['.css']; to = 'respond:200'; ",
             &format!("[[site]]; host = 'c.example'; cert = 'p256'; {files}; "),
             "[[route]]; site = 'c.example'; suffix = ['.txt']; plain = 'serve'",
         ]

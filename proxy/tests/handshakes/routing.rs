@@ -172,12 +172,12 @@ fn a_route_that_lifts_restrictions_needs_every_reading() {
     let proxy = start(
         &format!("{SITE} | allow = []"),
         &[
-            "path = '/q' | match-query = ['view: ^public$'] | deny = ['192.0.2.1']",
-            "path = '/open' | except-pattern = '^/open/admin$' | deny = ['192.0.2.1']",
+            "path = '/q' | match-query = ['view: ^public$'] | allow = ['127.0.0.1']",
+            "path = '/open' | except-pattern = '^/open/admin$' | allow = ['127.0.0.1']",
             "pattern = '^/old/(.*)' | rewrite-uri = '/open/$1' | reroute = true",
             "path = '/r' | rewrite-uri = '/closed' | reroute = true",
-            "path = '/r/q' | match-query = ['view: ^public$'] | deny = ['192.0.2.1']",
-            "path = '/r/open' | except-pattern = '^/r/open/admin$' | deny = ['192.0.2.1']",
+            "path = '/r/q' | match-query = ['view: ^public$'] | allow = ['127.0.0.1']",
+            "path = '/r/open' | except-pattern = '^/r/open/admin$' | allow = ['127.0.0.1']",
         ],
     );
     assert_answers(
@@ -414,7 +414,11 @@ fn routes_with_first_expose_no_script() {
     );
     assert_answers(
         &proxy,
-        &[("/home", "404"), ("/v1/app/index.php", "404"), ("/v1/closed.html", "closed.html")],
+        &[
+            ("/home", "/index.php"),
+            ("/v1/app/index.php", "/v1/app/index.php"),
+            ("/v1/closed.html", "closed.html"),
+        ],
     );
 }
 

@@ -427,8 +427,8 @@ mod tests {
         let expected = "\
             path    /api/admin/upload/a.pdf: route /api/admin (configuration:12)\n\
             with    route /api/admin/upload (configuration:20)\n\
-            with    route (?:\\.pdf)$ (configuration:16)\n\
             with    route /api (configuration:6)\n\
+            with    route (?:\\.pdf)$ (configuration:16)\n\
             check   body-bytes of route /api/admin/upload: 1024\n\
             check   allow and deny of route /api: passed\n\
             check   allow and deny of the site: passed\n\

@@ -40,7 +40,7 @@ async fn status_from(proxy: &Proxy, remote: &str, path: &str) -> u16 {
 }
 
 #[test]
-fn a_route_inherits_or_replaces_the_address_lists() {
+fn a_route_adds_to_the_address_lists_or_lifts_them() {
     on_worker(async {
         let proxy = Proxy::from_config(
             "to = 'respond:200'
@@ -50,25 +50,28 @@ fn a_route_inherits_or_replaces_the_address_lists() {
             path = '/inherits'
             to = 'respond:201'
             [[route]]
-            path = '/replaces'
+            path = '/adds'
             deny = ['10.0.0.1']
             [[route]]
             path = '/open'
-            allow = ['0.0.0.0/0', '::/0']",
+            allow = ['0.0.0.0/0', '::/0']
+            [[route]]
+            path = '/lifts'
+            deny = []",
         );
         for (remote, expected) in [
-            ("10.0.0.1:1", [200, 201, 403, 200]),
-            ("[::ffff:10.0.0.1]:1", [200, 201, 403, 200]),
-            ("10.9.0.1:1", [403, 403, 200, 200]),
-            ("[2001:db8::1]:1", [403, 403, 200, 200]),
+            ("10.0.0.1:1", [200, 201, 403, 200, 200]),
+            ("[::ffff:10.0.0.1]:1", [200, 201, 403, 200, 200]),
+            ("10.9.0.1:1", [403, 403, 403, 403, 200]),
+            ("[2001:db8::1]:1", [403, 403, 403, 200, 200]),
         ] {
             for (path, expected) in
-                ["/", "/inherits", "/replaces", "/open"].into_iter().zip(expected)
+                ["/", "/inherits", "/adds", "/open", "/lifts"].into_iter().zip(expected)
             {
                 assert_eq!(status_from(&proxy, remote, path).await, expected, "{remote} {path}");
             }
         }
-        assert!(proxy.recorder.rendered_metrics().contains("requests_total{status=\"403\"} 6"));
+        assert!(proxy.recorder.rendered_metrics().contains("requests_total{status=\"403\"} 9"));
     });
 }
 
@@ -145,6 +148,7 @@ fn access_control_comes_before_every_destination_and_the_body() {
                 {check}
                 [[route]]
                 path = '/directory/'
+                to = 'http://{upstream}'
                 [[route]]
                 path = '/fixed'
                 to = 'respond:200'
@@ -228,7 +232,7 @@ fn no_spelling_of_a_protected_path_reaches_the_upstream() {
 }
 
 #[test]
-fn only_the_route_that_omits_a_protection_is_unavailable() {
+fn a_nested_route_keeps_the_protection_around_it() {
     on_worker(async {
         let file = password_file();
         let keys = format!(
@@ -238,6 +242,7 @@ fn only_the_route_that_omits_a_protection_is_unavailable() {
             basic-auth = {:?}
             [[route]]
             suffix = ['.css']
+            to = 'respond:200'
             [[route]]
             path = '/admin/upload'
             add-headers = ['Cache-Control: max-age=60']
@@ -249,10 +254,10 @@ fn only_the_route_that_omits_a_protection_is_unavailable() {
             ("/", 200),
             ("/a.css", 200),
             ("/admin/a", 401),
-            ("/admin/upload", 503),
-            ("/admin/upload/a.css", 503),
-            ("/admin/%75pload", 503),
-            ("/admin/UPLOAD", 503),
+            ("/admin/upload", 401),
+            ("/admin/upload/a.css", 401),
+            ("/admin/%75pload", 401),
+            ("/admin/UPLOAD", 401),
         ] {
             let response = send(&proxy, &format!("GET {path}")).await;
             assert_eq!(status(&response), expected, "{path}");

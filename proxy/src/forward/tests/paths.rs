@@ -73,7 +73,7 @@ fn the_source_of_a_forwarded_script_is_never_sent() {
             ("/admin/index.php", "401"),
             ("/admin/index.php +", "app"),
             ("/admin/s.txt +", "admin/s.txt"),
-            ("/ADMIN/index.php +", "400"),
+            ("/ADMIN/index.php", "401"),
         ];
         check("", &[PHP, ADMIN], &protected).await;
         check("", &[PHP, &format!("{ADMIN} | to = 'ROOT'")], &protected).await;
@@ -91,22 +91,23 @@ fn the_source_of_a_forwarded_script_is_never_sent() {
         let tried = "try-files = ['$uri.php', '$uri.html']";
         check(tried, &[PHP], &[("/index", "index.html")]).await;
         let versions = "pattern = '^/v1/(.*)' | rewrite-uri = '/$1'";
-        check("", &[versions, PHP], &[("/v1/index.php", "404"), ("/v1/a.txt", "a.txt")]).await;
+        check("", &[versions, PHP], &[("/v1/index.php", "app"), ("/v1/a.txt", "a.txt")]).await;
 
         let exact = "path = '/index.php' | match = 'exact' | hsts = 'off'";
-        check("", &[PHP, exact], &[("/index.php", "404")]).await;
+        check("", &[PHP, exact], &[("/index.php", "app")]).await;
         check("", &[PHP, &format!("{exact} | to = 'ROOT'")], &[("/index.php", "index.php")]).await;
         let outer = "path = '/' | to = 'ROOT/admin' | basic-auth = 'USERS'";
         let open = format!("{exact} | basic-auth = 'off'");
-        check("", &[PHP, &open, outer], &[("/index.php", "404")]).await;
+        check("", &[PHP, &open, outer], &[("/index.php", "app")]).await;
         let moved = "pattern = '^/(admin/.*)' | rewrite-uri = '/$1' | basic-auth = 'USERS'";
-        check("", &[moved, PHP], &[("/admin/index.php +", "404")]).await;
+        check("", &[moved, PHP], &[("/admin/index.php", "401"), ("/admin/index.php +", "app")])
+            .await;
         let raw = "pattern = '^/p/(.*)/raw$' | to = 'ROOT/admin' | try-files = ['/$1']";
         check("", &[PHP, raw], &[("/p/index.php/raw", "404")]).await;
         let cgi = "path = '/cgi' | to = 'APP'";
-        check("", &[cgi, "path = '/cgi/in' | basic-auth = 'USERS'"], &[("/cgi/in/a +", "404")])
+        check("", &[cgi, "path = '/cgi/in' | basic-auth = 'USERS'"], &[("/cgi/in/a +", "app")])
             .await;
-        check("", &[cgi, "path = '/cgi/in' | hsts = 'off'"], &[("/cgi/in/a", "cgi/in/a")]).await;
+        check("", &[cgi, "path = '/cgi/in' | hsts = 'off'"], &[("/cgi/in/a", "app")]).await;
         check("", &["path = '/index.html' | to = 'redirect:/'"], &[("/", "index.html")]).await;
     });
 }
@@ -130,7 +131,7 @@ fn the_service_is_asked_about_a_tried_or_rewritten_file() {
         let (service, asked) = mock_upstream("HTTP/1.1 204 OK\r\n\r\n").await;
         let site = format!("to = 'ROOT' | forward-auth = 'http://{service}/'");
         let tried = format!("{site} | try-files = ['$uri.txt']");
-        fixture.check(&site, &["path = '/a'"], &[("/", "index.html")]).await;
+        fixture.check(&site, &["path = '/a' | hsts = 'off'"], &[("/", "index.html")]).await;
         fixture.check(&tried, &[], &[("/a", "a.txt")]).await;
         for keys in ["try-files = ['/$1']", "rewrite-uri = '/$1'"] {
             let route = format!("pattern = '^/p/(.*)' | {keys}");

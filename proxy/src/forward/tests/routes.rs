@@ -25,6 +25,7 @@ fn the_upstream_gets_the_path_as_it_was_sent() {
             "to = 'http://{upstream}'
             [[route]]
             path = '/raw/'
+            hsts = 'off'
             [[route]]
             path = '/app'
             strip-prefix = true"
@@ -168,6 +169,9 @@ fn a_raised_body_limit_applies_only_if_every_reading_has_it() {
             path = '/upload/inherited'
             hsts = 'off'
             [[route]]
+            path = '/upload/default'
+            body-bytes = '1B'
+            [[route]]
             path = '/upload/less'
             body-bytes = '3B'
             [[route]]
@@ -179,7 +183,8 @@ fn a_raised_body_limit_applies_only_if_every_reading_has_it() {
             ("/upload//A/../b.php/c", 200),
             ("/a.iso", 200),
             ("/x/../upload", 413),
-            ("/upload/INHERITED", 413),
+            ("/upload/inherited", 200),
+            ("/upload/DEFAULT", 413),
             ("/upload/LESS", 413),
             ("/upload/less/../a", 413),
             ("/a.php/a.iso", 413),

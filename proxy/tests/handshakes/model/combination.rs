@@ -120,7 +120,11 @@ impl<'a> Model<'a> {
             };
             layers.insert(layers.iter().position(decides).unwrap_or(layers.len()), route);
         }
-        let rewriter = applying.iter().copied().find(|it| it.has(REWRITING) || is_destination(it));
+        let may_rewrite = |route: &Table| {
+            let is_exact = route.get("match") == Some("exact");
+            route.has(REWRITING) && (is_exact || !destination.is_some_and(is_pattern))
+        };
+        let rewriter = applying.iter().copied().find(|it| may_rewrite(it) || is_destination(it));
         let rewriter = destination.filter(|it| it.has(&["reroute"])).or(rewriter);
         let mut keys = merged(&layers, rewriter.or(order.first().copied()), winner);
 

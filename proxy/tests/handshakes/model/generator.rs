@@ -334,7 +334,7 @@ impl Generator {
         let below: Vec<_> = all.iter().copied().filter(|it| it.starts_with(prefix)).collect();
         let mut path = match self.below(4) {
             0 => self.pick(&all).to_owned(),
-            _ if is_versioned || route.has(&["strip-prefix", "rewrite"]) => {
+            _ if is_versioned || below.is_empty() || route.has(&["strip-prefix", "rewrite"]) => {
                 prefix.to_owned() + self.pick(&all)
             }
             _ => self.pick(&below).to_owned(),

@@ -134,14 +134,7 @@ impl Combination {
             layers.insert(position, index);
         }
 
-        // A path that is rewritten for one destination could bypass the checks of another.
-        let is_rerouted = destination.is_some_and(|it| roles[it].target == Some(Target::Reroute));
-        let rewriter = if is_rerouted {
-            destination
-        } else {
-            let last = applying.iter().find(|&it| roles[it].rewrites || Some(it) == destination);
-            last.filter(|&index| roles[index].rewrites)
-        };
+        let rewriter = rewriter(roles, &applying, destination);
         let additions = winner.map(|it| contest.additions(it, destination)).unwrap_or_default();
         Self { winner, destination, rewriter, layers, additions }
     }
@@ -294,6 +287,23 @@ impl<'a> Contest<'a> {
     fn all(&self) -> impl Iterator<Item = usize> {
         self.order.iter().chain(&self.covered).copied()
     }
+}
+
+/// Returns the route whose rewriting applies. A path that is rewritten for one destination could
+/// bypass the checks of another: `/en/admin/a.php` must not run `/admin/a.php`.
+fn rewriter(roles: &[Role], applying: &Matches, destination: Option<usize>) -> Option<usize> {
+    let is_destination = |index| Some(index) == destination;
+    let mut candidates: Vec<_> = match destination.map(|index| &roles[index]) {
+        Some(role) if role.target == Some(Target::Reroute) => return destination,
+        Some(role) if role.is_pattern => {
+            applying.leading.iter().copied().chain(destination).collect()
+        }
+        _ => applying.iter().collect(),
+    };
+    if let Some(position) = candidates.iter().copied().position(is_destination) {
+        candidates.truncate(position + 1);
+    }
+    candidates.into_iter().find(|&index| roles[index].rewrites)
 }
 
 /// Returns the position of the longest prefix with `skip-patterns`, if that is `true`.
