@@ -30,7 +30,7 @@ use crate::setup::steps::key_machine::{self, anchor};
 use crate::setup::steps::remote::check_may_hold_keys;
 
 const ERASE_ADVICE: &str = "use a new machine, or erase this one's keys as under \"Erase a key \
-                            machine\" in docs/key-machine.md";
+                            machine\" in docs/key-recovery.md";
 
 /// A key machine has no proxy, and this one gets its secret and its backups from the join file.
 const REQUIREMENTS: Requirements<'static> = Requirements {

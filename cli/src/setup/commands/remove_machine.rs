@@ -70,7 +70,7 @@ pub(crate) fn run(
     let names = removed.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
     context.warn(format_args!(
         "switch off {names}, or keep it off: it has a copy of the keys, and signs for up to {} \
-         days without learning of changes. Erase it as in docs/key-machine.md, which also says \
+         days without learning of changes. Erase it as in docs/key-recovery.md, which also says \
          what to replace if its disk may have been stolen",
         store::STALE_FOR_DAYS
     ));
@@ -93,7 +93,7 @@ fn force(
             format!("{problem}, although {running} runs its etcd member"),
             "start the missing machines, and see journalctl -u hsm-etcd. --force keeps only \
              this machine, so all others must be off: see \"If a machine fails\" in \
-             docs/key-machine.md",
+             docs/key-recovery.md",
         ));
     }
     if !others.contains(&named) {

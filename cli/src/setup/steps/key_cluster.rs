@@ -1,4 +1,4 @@
-//! Several key machines, each with one etcd member. See `docs/key-machine.md`.
+//! Several key machines, each with one etcd member. See `docs/key-cluster.md`.
 //!
 //! etcd decides who is a member, and whether there is a majority. Setup only asks it for changes.
 

@@ -207,7 +207,7 @@ impl Remote {
         Err(CliError::setup(
             CliError::REFUSED,
             "the keys of this machine's sites are in its own engines, and not in the key machine",
-            "follow \"Move from a single machine\" in docs/key-machine.md",
+            "follow \"Move from a single machine\" in docs/key-machine-reference.md",
         ))
     }
 
@@ -317,7 +317,7 @@ pub(crate) fn disable_local_engines(context: &Context) -> Result<(), CliError> {
     if settings.has_store() {
         context.warn(format_args!(
             "{} still has keys, which root on this machine can read: see \"Move from a single \
-             machine\" in docs/key-machine.md",
+             machine\" in docs/key-machine-reference.md",
             settings.state_directory().display()
         ));
     } else if has_systemd()

@@ -72,7 +72,9 @@ impl KeyAnswers {
         let invalid = |problem: String| CliError::Content {
             path: path.to_owned(),
             problem,
-            advice: Some("fix it (see docs/key-machine.md), and rerun hsm setup".to_owned()),
+            advice: Some(
+                "fix it (see docs/key-machine-reference.md), and rerun hsm setup".to_owned(),
+            ),
         };
         let mut answers: Self = files::read_toml(path).map_err(|error| match error {
             CliError::Content { problem, .. } => invalid(problem),
@@ -107,7 +109,7 @@ impl KeyAnswers {
 
 /// Prompts for the answers, and returns the content of their file.
 fn ask(offers_tpm: bool) -> Result<String, CliError> {
-    terminal::require_terminal("docs/key-machine.md")?;
+    terminal::require_terminal("docs/key-machine-reference.md")?;
     let address = question("Name or address at which web machines reach this one", "", |line| {
         Address::try_from(line.to_owned()).map_err(Retry::because)
     })?;

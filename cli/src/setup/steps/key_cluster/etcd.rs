@@ -52,7 +52,7 @@ pub(crate) struct Version([u32; 3]);
 
 impl<'a> Etcd<'a> {
     pub(crate) fn open(context: &'a Context) -> Result<Self, CliError> {
-        let advice = "restore it, or replace this machine as in docs/key-machine.md";
+        let advice = "restore it, or replace this machine as in docs/key-recovery.md";
         let broken = |problem: String| CliError::setup(CliError::READ, problem, advice);
         let account =
             Account::find(NAME).ok_or_else(|| broken(format!("there is no user {NAME}")))?;
@@ -121,7 +121,7 @@ impl<'a> Etcd<'a> {
     pub(crate) fn members(&self) -> Result<Members, CliError> {
         self.probe.members(&self.endpoint).map_err(|error| {
             let advice = "see journalctl -u hsm-etcd. If this machine was removed, erase it as in \
-                          docs/key-machine.md";
+                          docs/key-recovery.md";
             CliError::setup(CliError::TEMPORARY, error.to_string(), advice)
         })
     }

@@ -81,7 +81,7 @@ impl<'a> StoreLink<'a> {
         let advertised: Vec<_> = ports.map(|it| format!("tcp://{address}:{it}")).collect();
         // Dotted keys at the top are valid whatever follows, and capture no keys that are appended.
         let text = format!(
-            "# Added by hsm setup for several key machines: see docs/key-machine.md\n\
+            "# Added by hsm setup for several key machines: see docs/key-cluster.md\n\
              cluster.advertise = {}\ncluster.link-uid = {} # {LINK}\n\
              cluster.stale-for = \"{STALE_FOR_DAYS}d\"\n\n{}",
             toml::Value::from(advertised),

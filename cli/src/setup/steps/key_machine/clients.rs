@@ -140,7 +140,7 @@ pub(crate) fn not_changed(state: &str, error: &CliError) -> CliError {
     let advice = if lacks_majority {
         "changes need a majority of the key machines: start the others, or run this on one of \
          them. If they are lost permanently, see hsm setup --remove-machine --force in \
-         docs/key-machine.md"
+         docs/key-recovery.md"
     } else {
         "run this command again once the engines are running and unsealed"
     };

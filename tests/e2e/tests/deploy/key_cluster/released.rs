@@ -115,7 +115,7 @@ fn delete_password(web: &Machine) {
     web.run(&format!("rm {REMOTE}/password")).success();
 }
 
-/// Follows docs/key-machine.md, after which the checks no longer name the anchor's keys.
+/// Follows docs/older-data.md, after which the checks no longer name the anchor's keys.
 fn replace_anchor(keys: &Machine, web: &Machine) {
     let names_old_keys = || {
         let reports = [(keys, "engine"), (web, "proxy")].map(|(machine, program)| {
