@@ -176,8 +176,12 @@ fn a_route_that_lifts_restrictions_needs_every_reading() {
             "path = '/open' | except-pattern = '^/open/admin$' | allow = ['127.0.0.1']",
             "pattern = '^/old/(.*)' | rewrite-uri = '/open/$1' | reroute = true",
             "path = '/r' | rewrite-uri = '/closed' | reroute = true",
-            "path = '/r/q' | match-query = ['view: ^public$'] | allow = ['127.0.0.1']",
-            "path = '/r/open' | except-pattern = '^/r/open/admin$' | allow = ['127.0.0.1']",
+            &format!(
+                "path = '/r/q' | match-query = ['view: ^public$'] | allow = ['127.0.0.1'] | {SITE}"
+            ),
+            &format!(
+                "path = '/r/open' | except-pattern = '^/r/open/admin$' | allow = ['127.0.0.1'] | {SITE}"
+            ),
         ],
     );
     assert_answers(
