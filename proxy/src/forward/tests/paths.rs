@@ -87,6 +87,8 @@ fn the_source_of_a_forwarded_script_is_never_sent() {
         check(index, &[PHP, ADMIN], &[("/", "404"), ("/admin/ +", "404")]).await;
         check(&format!("{index} | fallback = 'APP'"), &[PHP], &[("/", "app")]).await;
         check(&format!("{index} | route-order = 'listed'"), &[PHP], &[("/", "404")]).await;
+        let listed = ["path = '/admin'", PHP];
+        check("route-order = 'listed'", &listed, &[("/admin/index.php", "404")]).await;
         check("fallback = '/index.php'", &[PHP], &[("/missing", "404")]).await;
         let tried = "try-files = ['$uri.php', '$uri.html']";
         check(tried, &[PHP], &[("/index", "index.html")]).await;

@@ -74,11 +74,11 @@ impl<'a> FileRequest<'a, '_> {
     fn own_urls(&self) -> Result<Vec<OtherPath<'a>>, ForwardError> {
         let Self { routes, origin, file, request, .. } = *self;
         let is_rewritten = file.is_tried || origin.is_some_and(RouteEntry::rewrites);
+        let path = [b"/", file.path].concat();
         if !is_rewritten && !file.is_page {
-            return Ok(Vec::new());
+            return Ok(Vec::from_iter(self.later_forwarding(origin, &path, request)));
         }
 
-        let path = [b"/", file.path].concat();
         let location = file.root.join(OsStr::from_bytes(file.path));
         let mut urls = Vec::new();
         let extended = origin.filter(|_| file.is_page).and_then(|origin| {
@@ -122,6 +122,7 @@ impl<'a> FileRequest<'a, '_> {
                 let is_alias = file.is_tried || (is_rewritten && url.root.is_some());
                 let kind = PathKind::File { uri: head.uri.clone(), is_alias };
                 found.push(OtherPath { entry, kind });
+                found.extend(self.later_forwarding(entry, &url.path, &head).filter(|_| is_own));
             } else {
                 continue;
             }
@@ -169,6 +170,33 @@ impl<'a> FileRequest<'a, '_> {
             }
             None => handler.redirects() && self.file.is_page && !is_script(self.file.path),
         }
+    }
+
+    /// Returns the listed route that would forward a script, if `winner` comes first and only
+    /// inherits the site's files. In other sites, that route provides the destination.
+    fn later_forwarding(
+        &self,
+        winner: Option<&RouteEntry>,
+        path: &[u8],
+        head: &RequestHead,
+    ) -> Option<OtherPath<'a>> {
+        let routes = self.routes;
+        let has_files = |entry: &RouteEntry| entry.route.upstream.root().is_some();
+        let inherits_files =
+            |it: &RouteEntry| it.inherits_destination && has_files(it) && !it.selector.reroutes;
+        if !routes.are_listed() || !is_script(path) || !winner.is_some_and(inherits_files) {
+            return None;
+        }
+        let forwards = |entry: &RouteEntry| entry.selector.reroutes || routes.forwards(Some(entry));
+        let lookup = self.lookup(path, head);
+        // A fixed response or a redirect does not make a forwarded script a static file.
+        let remains = |index: usize| {
+            let entry = routes.entry(index);
+            (forwards(entry) || (has_files(entry) && !inherits_files(entry)))
+                && lookup.acceptance(index).is_accepted
+        };
+        let entry = lookup.route_among(&Reading::new(path), &remains).filter(|it| forwards(it))?;
+        Some(OtherPath { entry: Some(entry), kind: PathKind::Withheld(head.uri.clone()) })
     }
 }
 

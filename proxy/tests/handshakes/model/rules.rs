@@ -316,14 +316,15 @@ impl<'a> Model<'a> {
                 None if self.refuses(own) => true,
                 None => self.to(own).starts_with("redirect:") && is_page && !is_script,
             };
-            is_sent &= sends;
+            let later = self.later_forwarding(own, &url);
+            is_sent &= sends && later.is_none();
             responder = responder.or(Some(own));
-            self.is_undecided |= own.has(&["reroute"]);
+            self.is_undecided |= own.has(&["reroute"]) || later.is_some_and(|it| self.diverts(it));
             self.near.extend(&combination.peers);
-            for route in combination.tables() {
+            for route in combination.tables().chain(later) {
                 // The service is not asked again about an index or fallback page.
                 let same = self.routes.iter().find(|it| self.is_same_access(it.0, route));
-                let same = same.filter(|_| !is_alias && sends);
+                let same = same.filter(|_| !is_alias && sends && later != Some(route));
                 self.routes.push((route, same.map_or(&url, |it| &it.1).clone()));
             }
         }
@@ -340,6 +341,18 @@ impl<'a> Model<'a> {
             self.matches(route, url, false).then(|| url.to_owned())
         });
         urls.collect()
+    }
+
+    /// Returns the listed route that would forward a script, if `route` merely inherits files.
+    fn later_forwarding(&self, route: &Table, url: &str) -> Option<&'a Table> {
+        let hides = |it: &Table| !it.has(&["to", "reroute"]) && self.to(it).starts_with("files:");
+        if !self.site.is_listed() || !url.contains(".php") || !hides(route) {
+            return None;
+        }
+        let remains =
+            |it: &Table| it.has(&["reroute"]) || !(hides(it) || self.to(it).starts_with("re"));
+        let other = self.combine(url, &remains).keys;
+        (self.forwards(other) || other.has(&["reroute"])).then_some(other)
     }
 
     /// Whether a route forwards this URL, and no route is explicitly set to send it as a file.
