@@ -13,7 +13,6 @@ use crate::config::{
     AddressFilter, AuthService, ClientAuth, Config, Destination, Fallback, HostPattern, Network,
     PathMatch, Plain, Rate, RateLimit, RouteOrder, RouteRule, Scheme, SiteSettings,
 };
-use crate::sites::{Sites, Upstream};
 
 /// Maximum number of entries shown of one list, such as the networks of `allow`.
 const MAX_ENTRIES: usize = 5;
@@ -59,8 +58,11 @@ pub(crate) struct Checks {
     admits_only_known_clients: bool,
 }
 
-/// Describes each site of `config`, from which `sites` was built.
-pub(super) fn list(config: &Config, sites: &Sites) -> Vec<ListedSite> {
+/// Describes each site. `has_handler` is true for one whose `to` the program has replaced.
+pub(super) fn list(
+    config: &Config,
+    has_handler: impl Fn(&SiteSettings) -> bool,
+) -> Vec<ListedSite> {
     let describe = |(settings, mut rules): (&SiteSettings, Vec<&RouteRule>)| {
         if settings.route_order == RouteOrder::Nginx {
             // Each prefix follows the one that contains it. Patterns are tried in their order.
@@ -69,9 +71,14 @@ pub(super) fn list(config: &Config, sites: &Sites) -> Vec<ListedSite> {
                 Some(_) => (true, ""),
             });
         }
+        let to = if has_handler(settings) {
+            "this process".to_owned()
+        } else {
+            destination_with_fallback(&settings.to, settings.fallback.as_ref())
+        };
         ListedSite {
             hosts: settings.host.clone(),
-            row: SiteRow::new(settings, sites),
+            row: SiteRow::new(settings, to),
             routes: rules.into_iter().map(RouteRow::new).collect(),
         }
     };
@@ -79,7 +86,7 @@ pub(super) fn list(config: &Config, sites: &Sites) -> Vec<ListedSite> {
 }
 
 impl SiteRow {
-    fn new(site: &SiteSettings, sites: &Sites) -> Self {
+    fn new(site: &SiteSettings, to: String) -> Self {
         let mut checks = Checks::default();
         checks.client_auth(site);
         checks.allow(site.allow.as_deref(), &site.allow_files);
@@ -101,10 +108,6 @@ impl SiteRow {
         if site.serves_plain() {
             checks.plain(Plain::Serve);
         }
-        let to = match sites.named(site.name()).map(|site| &site.upstream) {
-            Some(Upstream::Handler(_)) => "this process".to_owned(),
-            _ => destination_with_fallback(&site.to, site.fallback.as_ref()),
-        };
         let refuses = matches!(site.to, Destination::Respond(status) if status.as_u16() >= 400);
         Self {
             name: site.name().into(),

@@ -185,7 +185,7 @@ impl SharedResources {
         let generation = Generation {
             number: previous.map_or(1, |previous| previous.number + 1),
             tls: Arc::new(tls),
-            route_list: route_list::list(config, &sites),
+            route_list: route_list::list(config, |site| self.handler(site).is_some()),
             sites,
             has_only_plain_sites: config.has_only_plain_sites(),
             needs_engines: config.needs_engines(),
