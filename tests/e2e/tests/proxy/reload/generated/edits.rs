@@ -230,7 +230,13 @@ impl Site {
             site += "plain = 'serve'\n";
         }
         let route = self.route.as_ref().map(|scope| {
-            format!("[[route]]\nsite = '{name}'\npath = '/admin'\n{}\n", scope.join("\n"))
+            let mut keys = scope.join("\n");
+            // A route that states nothing is an error, and so is one that inherits a refusal.
+            let inherits_refusal = scope[0].is_empty() && self.scope[0].contains("respond:403");
+            if inherits_refusal || keys.trim().is_empty() {
+                keys += "\nto = 'http://{wiki}'";
+            }
+            format!("[[route]]\nsite = '{name}'\npath = '/admin'\n{keys}\n")
         });
         (site, route.unwrap_or_default())
     }
