@@ -344,9 +344,8 @@ fn a_child_with_keys_does_not_end_the_session_of_its_parent() {
     let library = token.open();
     let session = library.session();
     call_engine(&session).unwrap();
-    // The fixture logs in twice as alice and once for each of its three keys. This session adds
-    // one.
-    await_records(&token, "Login", 6);
+    // The fixture logs in as alice and as web. This session adds one.
+    await_records(&token, "Login", 3);
     let session = Arc::new(Mutex::new(session));
     let child_session = Arc::clone(&session);
     run_in_child(move || {
@@ -356,14 +355,14 @@ fn a_child_with_keys_does_not_end_the_session_of_its_parent() {
         use_key(&session, key)
     });
     await_records(&token, "EndWithConnection", 1);
-    await_records(&token, "Login", 7);
+    await_records(&token, "Login", 4);
 }
 
 #[test]
 fn a_session_shared_by_several_logins_ends_on_finalize() {
     let token = Token::start();
-    // The fixture logs in twice as alice and once for each of its three keys.
-    let mut logins = 5;
+    // The fixture logs in as alice and as web.
+    let mut logins = 2;
     // C_Finalize gives the engines 200 ms, which a busy machine can miss.
     wait::until("the library logs out", TIMEOUT, || {
         let library = token.open();
