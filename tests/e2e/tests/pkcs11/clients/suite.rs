@@ -72,7 +72,7 @@ fn directory(python: &Path) -> PathBuf {
 }
 
 #[test]
-#[ignore = "needs pypi"]
+#[ignore = "variant of random_calls_agree_with_softhsm; needs pypi"]
 fn the_smoke_tests_pass() {
     let python = tool::from_environment("pypi", "python3");
     let (passed, failed) = check(&python, &SMOKE, &["--marker", "smoke"]);

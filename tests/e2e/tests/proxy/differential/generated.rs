@@ -63,7 +63,8 @@ fn the_grammar_has_every_translated_directive_and_variable() {
 }
 
 #[test]
-#[ignore = "needs nginx, nginx-modules, nginx-stream"]
+#[ignore = "variant of imported_configurations_behave_like_nginx; \
+            needs nginx, nginx-modules, nginx-stream"]
 fn the_verdict_holds_for_generated_configurations() {
     let number = |name, default| std::env::var(name).map_or(default, |it| it.parse().unwrap());
     let count = number("HSM_TEST_COUNT", 30);
