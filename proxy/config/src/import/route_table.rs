@@ -189,7 +189,7 @@ impl<'a> Entry<'a> {
         match &matcher {
             Matcher::Exact => selector.set("match", "exact"),
             Matcher::Prefix { skips_patterns: Some(skips) } => {
-                selector.set("skip-patterns", *skips)
+                selector.set("skip-patterns", *skips);
             }
             Matcher::Prefix { skips_patterns: None } => {}
             Matcher::Pattern(regex) => {

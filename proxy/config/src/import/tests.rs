@@ -29,8 +29,6 @@ fn the_cost_is_in_proportion_to_the_locations() {
     for part in [
         r"location /N/ { root /N; } location ~ \.N$ { root /a; }",
         r"location /N/ { root /a; try_files $uri /a.html; } location ~ ^/N/a(.+) { return 204; }",
-        r"location /N/ { deny 10.0.0.1; root /a; } location ~ \.N$ { deny 10.0.0.1; root /a; }
-          location = /N { root /a; }",
         r"rewrite ^/old/N$ /N permanent; location = /N { return 204; }",
         "location /N/ { auth_request /N; proxy_pass http://aN; }
          location = /N { internal; proxy_pass http://b; }",
@@ -38,6 +36,15 @@ fn the_cost_is_in_proportion_to_the_locations() {
         let [small, large] = [10, 100].map(|count| steps(&server_with(part, count), 0).unwrap());
         assert!(large < 11 * small, "{part}: {small}, then {large}");
     }
+}
+
+#[test]
+fn each_route_is_compared_with_a_limited_number_of_others() {
+    let part = r"location /N/ { deny 10.0.0.1; root /a; } location = /N { root /a; }
+                 location ~ \.N$ { deny 10.0.0.1; root /a; }";
+    // Both sizes are beyond that limit.
+    let [small, large] = [50, 150].map(|count| steps(&server_with(part, count), 0).unwrap());
+    assert!(10 * large < 33 * small, "{small}, then {large}");
 }
 
 #[test]

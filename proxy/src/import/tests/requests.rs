@@ -342,6 +342,7 @@ fn a_path_that_looks_like_a_placeholder_is_matched_literally() {
           location = /c/[id] {{ return 410; }}
           location = /c/:id {{ {PASS} http://c/one; }}
           location /d/:id/ {{ allow ::1; deny all; {PASS} http://d/v/; }}
+          location /g/:id/ {{ {PASS} http://g; }}
           location /e/.* {{ return 404; location ~ \.js$ {{ {PASS} http://e; }} }}
           location ~ ^/f/\*/ {{ allow ::1; deny all; rewrite ^/f/\*/(.*) /$1 break; {PASS} http://f; }}"
     ));
@@ -354,7 +355,7 @@ fn a_path_that_looks_like_a_placeholder_is_matched_literally() {
         ("/c/i", "http://c"),
         ("/c/:id?q", "http://c /one?q"),
         ("/d/:id/x%0Ay?q", "http://d /v/x%0Ay?q"),
-        ("/d/:id", "301 /d/:id/"),
+        ("/g/:id", "301 /g/:id/"),
         ("/e/.*", "404"),
         ("/e/.*/x.js", "http://e"),
         ("/e/x.js", "http://a"),
