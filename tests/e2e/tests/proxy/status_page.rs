@@ -309,21 +309,24 @@ fn the_page_fits_a_phone_screen() {
     // is removed.
     let frame = "<!doctype html><body><iframe id=frame width=360 height=1300 frameborder=0 \
                  src=/framed></iframe><script>\
-                 setTimeout(() => { const page = document.getElementById('frame').contentDocument; \
+                 onload = () => { const page = document.getElementById('frame').contentDocument; \
                  document.body.dataset.width = page.documentElement.scrollWidth; \
-                 document.body.dataset.rows = page.getElementById('routes').rows.length; }, \
-                 3000);</script></body>";
+                 document.body.dataset.rows = page.getElementById('routes').rows.length; };\
+                 </script></body>";
     let mut routes: Value = serde_json::from_str(&get(&real, "/routes.json").1).unwrap();
     routes["count"] = 50_000.into();
     routes["sites"][0]["name"] = long.clone().into();
     routes["sites"][0]["routes"] = serde_json::json!([
         { "path": long, "conditions": [long], "to": long, "restrictions": [long], "lifts": [long] },
     ]);
-    let pages = vec![
-        ("GET / ", html(frame)),
-        ("GET /framed", html(&page)),
-        ("GET /routes.json", html(&routes.to_string())),
-    ];
+    // These responses need no network, so the page is drawn before it has finished loading.
+    let script = format!(
+        "<script>window.fetch = async (url) => \
+         ({{ ok: true, json: async () => url.startsWith('/routes') ? {routes} : {report} }});\
+         </script><script>"
+    );
+    let page = page.replace("<script>", &script);
+    let pages = vec![("GET / ", html(frame)), ("GET /framed", html(&page))];
     let document = browser.document(DESKTOP, &serve_fake_pages(pages, report.to_string()));
     assert!(document.contains("data-width=\"360\" data-rows=\"2\""), "{document}");
 }
@@ -394,28 +397,33 @@ fn the_page_turns_and_searches_the_routes_and_loads_them_again_only_after_a_relo
         report(&real),
         r#"
         const byId = (id) => document.getElementById(id), seen = [];
-        let loads = 0;
+        let loads = 0, onPoll;
         window.fetch = async (url) => {
-          if (url in responses) loads += 1;
+          if (url in responses) loads += 1; else onPoll();
           return { ok: true, json: async () => structuredClone(responses[url] ?? report) };
         };
-        const steps = [
-          [1200, () => byId("next-routes").click()],
-          [1400, () => {
-            byId("route-search").value = "/07";
-            byId("route-search").dispatchEvent(new Event("input"));
-          }],
-          [2500, () => { report.generation += 1; }],
-          [3500, () => { document.body.dataset.seen = seen.join("; "); }],
-        ];
-        for (const [at, act] of steps) setTimeout(() => {
+        async function afterNextPoll() {
+          await new Promise((resolve) => { onPoll = resolve; });
+          await new Promise((resolve) => setTimeout(resolve));
           const last = byId("routes").lastChild.firstChild.textContent;
           seen.push(`${loads} ${last} ${byId("route-count").textContent}`.trim());
-          act();
-        }, at);"#
+          document.body.dataset.seen = seen.join("; ");
+        }
+        (async () => {
+          await afterNextPoll();
+          byId("next-routes").click();
+          await afterNextPoll();
+          byId("route-search").value = "/07";
+          byId("route-search").dispatchEvent(new Event("input"));
+          await afterNextPoll();
+          report.generation += 1;
+          await afterNextPoll();
+        })();"#
     );
     let page = get(&real, "/").1.replace("<script>", &script);
-    let document = Browser::find().document(DESKTOP, &serve_fake(html(&page), String::new()));
+    let url = serve_fake(html(&page), String::new());
+    let arguments = ["--dump-dom", "--virtual-time-budget=30000"];
+    let document = Browser::find().load(DESKTOP, &url, &arguments).success();
     let expected = "1 /48 Rows 1 to 50 of 61; 2 /59 Rows 51 to 61 of 61; 3 /07; 4 /07";
     assert!(document.contains(&format!("data-seen=\"{expected}\"")), "{document}");
 }
