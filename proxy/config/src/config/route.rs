@@ -271,7 +271,8 @@ impl RouteRule {
                 self.name()
             ));
         }
-        let advice = if let Some(prefix) = path.strip_suffix('*') {
+        let advice = if path.ends_with('*') {
+            let prefix = path.trim_end_matches('*');
             let mode = if prefix.ends_with('/') { "" } else { " and match = \"prefix\"" };
             format!("write path = \"{prefix}\"{mode}")
         } else if path.contains('*') || path.ends_with('$') {
@@ -365,8 +366,9 @@ impl RouteRule {
     fn futility(&self, site: &SiteSettings) -> Option<String> {
         if !self.states_anything() {
             return Some(format!(
-                "{}: it changes nothing, because the routes around it still apply: remove it, or \
-                 state what differs, like to = \"http://127.0.0.1:3000\"",
+                "{}: it changes nothing, because the routes around it still apply. Give it the \
+                 `to` and the restrictions that its requests need, such as the site's. Remove it \
+                 only if the routes around it are right for them",
                 self.name()
             ));
         }
@@ -442,7 +444,11 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
         let nesting = Nesting::new(site, rules);
         for (position, &rule) in rules.iter().enumerate() {
             let refusal = nesting.refusal(position).filter(|refusal| !refusal.is_temporary);
-            if let Some(message) = refusal.map(|it| it.message).or_else(|| rule.futility(site)) {
+            if let Some(message) = refusal
+                .map(|it| it.message)
+                .or_else(|| rule.futility(site))
+                .or_else(|| nesting.exposure(position))
+            {
                 let index = config.route_rules.element_offset(rule).unwrap_or_default();
                 return Err(Violation::at_table("route", index, message));
             }
@@ -553,7 +559,8 @@ mod tests {
             ("path = '/a'", "changes nothing"),
             ("path = '/a'\nmethods = ['PUT']", "changes nothing"),
             ("path = '/admin/*'\nbasic-auth = '/p'", "write path = \"/admin/\""),
-            ("path = '/admin/*'\nto = 'respond:403'", "write path = \"/admin/\""),
+            ("path = '/admin/**'\nto = 'respond:403'", "write path = \"/admin/\""),
+            ("path = '/a/*'\nallow = []\n[site-defaults]\nallow = []", "bypass its restrictions"),
             ("path = '/login*'\nrate-limits = [{ rate = '1/s' }]", "match = \"prefix\""),
             ("path = '/users/{id}'\nallow = ['::1']", "use `pattern`"),
             ("suffix = ['*.pdf']\ndeny = ['::1']", "a suffix like"),

@@ -107,16 +107,42 @@ impl<'a> Model<'a> {
             destination = pattern.or(destination);
         }
         let is_destination = |route: &Table| destination.is_some_and(|it| ptr::eq(it, route));
-        let applies = |it: &&Table| is_destination(it) || !(has_destination(it) || is_skipped(it));
+        let serves_content =
+            !winner.has(&["first", "reroute"]) && !(winner.has(&["to"]) && self.refuses(winner));
+        let covered = contenders.iter().filter(|it| is_skipped(it) && skipping != Some(0));
+        let others: Vec<_> = order.iter().chain(covered).copied().collect();
+        let is_lifted = |route: &Table| {
+            let lifts_addresses = winner.get("deny") == Some("[]") || !serves_content;
+            let is_replaced = |kind: &[&str]| {
+                let first = others.iter().find(|it| self.has_own(it, kind));
+                let is_stated = winner.has(kind) || (kind[0] == "allow" && lifts_addresses);
+                is_stated || !serves_content || first.is_some_and(|it| !ptr::eq(*it, route))
+            };
+            let denies =
+                route.has(&["deny-file"]) || route.get("deny").is_some_and(|it| it != "[]");
+            (denies && lifts_addresses)
+                || KINDS[..3].iter().any(|kind| self.has_own(route, kind) && is_replaced(kind))
+        };
+        let applies = |it: &&Table| match has_destination(it) {
+            true => is_destination(it),
+            false => ptr::eq(*it, winner) || !(is_skipped(it) || is_lifted(it)),
+        };
         let applying: Vec<_> = routes.iter().copied().filter(applies).collect();
         let mut layers: Vec<_> = order.iter().rev().copied().filter(applies).collect();
         for route in applying.iter().rev().filter(|it| adjusts(it)) {
-            let length = |it: &Table| it.get("path").map_or(0, str::len);
+            let length = |it: &Table| it.get("path").map_or(1, str::len);
             let decides = |other: &&Table| {
-                let is_overridden =
-                    is_prefix(route) && is_pattern(other) && length(other) <= length(route);
-                let is_earlier = position(&routes, other) < position(&routes, route);
-                !adjusts(other) && is_earlier && !is_overridden
+                let is_protected = self.has_own_access(other) || self.refuses(other);
+                let is_within = route.get("path").is_some_and(|it| Self::covers(other, it));
+                if adjusts(other) {
+                    false
+                } else if is_prefix(other) && is_pattern(route) {
+                    is_protected && !is_within
+                } else if is_prefix(route) && is_pattern(other) && !other.has(&["first"]) {
+                    is_protected || length(route) <= length(other)
+                } else {
+                    position(&routes, other) < position(&routes, route)
+                }
             };
             layers.insert(layers.iter().position(decides).unwrap_or(layers.len()), route);
         }
@@ -129,11 +155,7 @@ impl<'a> Model<'a> {
         let mut keys = merged(&layers, rewriter.or(order.first().copied()), winner);
 
         let mut combination = Combination::of_one(winner);
-        let serves_content =
-            !winner.has(&["first", "reroute"]) && !(winner.has(&["to"]) && self.refuses(winner));
         if serves_content {
-            let covered = contenders.iter().filter(|it| is_skipped(it) && skipping != Some(0));
-            let others: Vec<_> = order.iter().chain(covered).copied().collect();
             combination.added = self.additions(&mut keys, &others);
             if !prefixes.is_empty() && others.iter().any(|it| is_pattern(it)) {
                 combination.peers = others.iter().copied().chain([&SITE]).collect();
@@ -201,15 +223,7 @@ impl<'a> Model<'a> {
             if winner.has(kind) || (lifts_addresses && kind.contains(&"allow")) {
                 continue;
             }
-            let is_own = |route: &&&Table| match kind[0] {
-                "plain" => route.get("plain") == Some("redirect"),
-                "rate-limits" => route.has(kind) && self.is_on(route, "rate-limits"),
-                "allow" => route.has(kind) && self.addresses(route) != self.addresses(&SITE),
-                key => {
-                    self.is_on(route, key) && self.setting(route, key) != self.setting(&SITE, key)
-                }
-            };
-            let Some(next) = others.iter().find(is_own) else { continue };
+            let Some(next) = others.iter().find(|it| self.has_own(it, kind)) else { continue };
             let mut table = only(next, &[kind, &["auth-exempt"]].concat()).clone();
             match exemption {
                 Some(&(key, value)) if winner.has(&[key]) => table.put(key, value),
@@ -220,6 +234,16 @@ impl<'a> Model<'a> {
         let denying = others.iter().filter(|_| !lifts_addresses);
         added.extend(denying.map(|route| only(route, &["deny", "deny-file"])));
         added
+    }
+
+    /// Whether a route has a restriction of one of the [`KINDS`] that the site does not have.
+    fn has_own(&self, route: &Table, kind: &[&str]) -> bool {
+        match kind[0] {
+            "plain" => route.get("plain") == Some("redirect"),
+            "rate-limits" => route.has(kind) && self.is_on(route, "rate-limits"),
+            "allow" => route.has(kind) && self.addresses(route) != self.addresses(&SITE),
+            key => self.is_on(route, key) && self.setting(route, key) != self.setting(&SITE, key),
+        }
     }
 
     fn sends_files(&self, route: &Table) -> bool {

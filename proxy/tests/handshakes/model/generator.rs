@@ -216,7 +216,7 @@ impl Generator {
                 site.routes.push(route);
             }
         }
-        if site.has_refused_route() { self.site() } else { site }
+        if site.lacks_destination() { self.site() } else { site }
     }
 
     pub(super) fn site_with_nginx_order(&mut self) -> Site {
@@ -257,7 +257,7 @@ impl Generator {
                 continue;
             }
             table.put(key, value);
-            if !edited.has_refused_route() {
+            if !edited.lacks_destination() {
                 let index = (index < edited.routes.len()).then_some(index);
                 return (edit, edited, index);
             }
@@ -317,7 +317,7 @@ impl Generator {
         restriction.0.retain(|(key, _)| !table.has(&[*key]));
         table.0.extend(restriction.0);
         let is_valid = stricter.routes.iter().all(|it| is_valid(&stricter, it));
-        (is_new && is_valid && !stricter.has_refused_route()).then_some(stricter)
+        (is_new && is_valid && !stricter.lacks_destination()).then_some(stricter)
     }
 
     /// Returns a request that is aimed at one of the site's routes.

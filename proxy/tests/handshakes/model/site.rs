@@ -78,11 +78,11 @@ impl Site {
         self.keys.has(&["route-order"])
     }
 
-    /// Whether the proxy rejects the site, because all requests of a route without `to` are refused.
-    pub(super) fn has_refused_route(&self) -> bool {
+    /// Whether the proxy rejects the site, because a route needs a `to`.
+    pub(super) fn lacks_destination(&self) -> bool {
         let head = "[proxy]\nlisten = ['TLS']\nplain-listen = ['PLAIN']\n".to_owned();
         let text = (head + &self.text()).replace("TLS", "[::1]:1").replace("PLAIN", "[::1]:2");
-        text.contains("respond:410")
+        (text.contains("respond:410") || text.contains(".php"))
             && Config::parse(&text).is_err_and(|it| it.to_string().contains("has no `to`"))
     }
 

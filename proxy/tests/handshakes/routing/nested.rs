@@ -65,6 +65,32 @@ fn a_more_specific_route_keeps_what_it_states() {
 }
 
 #[test]
+fn the_settings_of_a_protected_route_go_with_its_protection() {
+    let (_directory, password) = password();
+    let private = "add-headers = ['X-A: private']";
+    let proxy = start(
+        SITE,
+        &[
+            "path = '/' | add-headers = ['X-A: all']",
+            "suffix = ['.jpg'] | add-headers = ['X-A: images']",
+            "suffix = ['.php'] | to = 'respond:200' | add-headers = ['X-A: scripts']",
+            &format!("path = '/admin' | {password} | {private}"),
+            "path = '/admin/public' | basic-auth = 'off'",
+            "path = '/admin/api' | to = 'respond:200'",
+        ],
+    );
+    for (path, header) in [
+        ("/a.php", "scripts"),
+        ("/admin/a.jpg", "private"),
+        ("/admin/api", "private"),
+        ("/admin/public", "all"),
+    ] {
+        let response = send(&proxy, &format!("{path}\n{AS_ANN}"));
+        assert!(response.contains(&format!("x-a: {header}\r\n")), "{path}: {response}");
+    }
+}
+
+#[test]
 fn only_a_route_with_its_own_destination_lifts_a_refusal() {
     let proxy = start(
         SITE,

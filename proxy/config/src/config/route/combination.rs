@@ -112,30 +112,31 @@ impl Combination {
         let contest = Contest::new(roles, matches);
         let winner = contest.order.first().copied();
         let destination = contest.destination();
+        let additions = winner.map(|it| contest.additions(it, destination)).unwrap_or_default();
         let skips_patterns = skipping_prefix(roles, &contest.matches.prefixes).is_some();
         let applying = matches.filtered(|index| {
             let role = &roles[index];
             let is_skipped = skips_patterns && matches.patterns.contains(&index);
-            Some(index) == destination || (role.target.is_none() && !is_skipped)
+            // The settings of a protected route, such as a credential, are for those who pass it.
+            let is_lifted = |&kind: &Restriction| {
+                role.stance(kind).is_own
+                    && !additions.restrictions.iter().any(|it| (it.kind, it.route) == (kind, index))
+            };
+            if role.has_destination() {
+                Some(index) == destination
+            } else {
+                Some(index) == winner || !(is_skipped || Restriction::ACCESS.iter().any(is_lifted))
+            }
         });
 
         let contenders = contest.order.iter().rev().copied();
         let mut layers: Vec<_> =
             contenders.filter(|&index| applying.iter().any(|other| other == index)).collect();
         for index in applying.iter().rev().filter(|&index| roles[index].adjusts) {
-            // A pattern is not more specific than a prefix that is as long as its `path`.
-            let is_more_specific = |&other: &usize| {
-                let is_as_long = roles[other].is_pattern
-                    && matches.prefixes.contains(&index)
-                    && roles[index].path.len() >= roles[other].path.len();
-                !roles[other].adjusts && matches.precedes(other, index) && !is_as_long
-            };
-            let position = layers.iter().position(is_more_specific).unwrap_or(layers.len());
-            layers.insert(position, index);
+            let keeps = |&other: &usize| keeps_settings(roles, matches, other, index);
+            layers.insert(layers.iter().position(keeps).unwrap_or(layers.len()), index);
         }
-
         let rewriter = rewriter(roles, &applying, destination);
-        let additions = winner.map(|it| contest.additions(it, destination)).unwrap_or_default();
         Self { winner, destination, rewriter, layers, additions }
     }
 
@@ -286,6 +287,22 @@ impl<'a> Contest<'a> {
 
     fn all(&self) -> impl Iterator<Item = usize> {
         self.order.iter().chain(&self.covered).copied()
+    }
+}
+
+/// Whether the keys that a route states hold against those of an adjusting route.
+fn keeps_settings(roles: &[Role], matches: &Matches, route: usize, adjusting: usize) -> bool {
+    let role = &roles[route];
+    // A cache header for all images must not replace that of a protected route.
+    let is_protected = role.own_access.is_some();
+    if role.adjusts {
+        false
+    } else if matches.prefixes.contains(&route) && matches.patterns.contains(&adjusting) {
+        is_protected && !roles[adjusting].is_within(role)
+    } else if matches.patterns.contains(&route) && matches.prefixes.contains(&adjusting) {
+        is_protected || roles[adjusting].path.len() <= role.path.len()
+    } else {
+        matches.precedes(route, adjusting)
     }
 }
 

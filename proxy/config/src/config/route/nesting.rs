@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use super::{Combination, Matches, PathMatch, Pattern, Rank, Role, RouteOrder, RouteRule};
 use crate::config::{Destination, SiteSettings};
 use crate::prefix_map::PrefixMap;
+use crate::script_name::is_script;
 
 /// The routes of one site.
 pub(in crate::config) struct Nesting<'a> {
@@ -61,14 +62,8 @@ impl<'a> Nesting<'a> {
         let routes = self.enclosing(index)?;
         let refusing = self.destination(&routes);
         let status = self.error_status(refusing)?;
-        let path = rule.path().as_bytes();
-        let inner = self.paths.starting_with(path).filter(|_| rule.path_match != PathMatch::Exact);
-        for &other in self.paths.prefixes_of(path).chain(inner).flat_map(|(_, indexes)| indexes) {
-            if self.roles[other].has_destination()
-                && !self.roles[other].refuses()
-                && !routes.contains(&other)
-                && self.may_overlap(other, rule)
-            {
+        for other in self.overlapping(rule).filter(|other| !routes.contains(other)) {
+            if self.roles[other].has_destination() && !self.roles[other].refuses() {
                 self.error_status(self.destination(&[&routes[..], &[other]].concat()))?;
             }
         }
@@ -80,6 +75,67 @@ impl<'a> Nesting<'a> {
             status.as_u16(),
         );
         Some(Refusal { is_temporary: status.is_server_error(), message })
+    }
+
+    /// Returns an error if a route without `to` seems to be written for the site's destination, but
+    /// gets another one that exposes something.
+    pub(in crate::config) fn exposure(&self, index: usize) -> Option<String> {
+        let rule = self.rules[index];
+        let routes = self.enclosing(index)?;
+        if rule.body.is_some() && self.error_status(None).is_some() {
+            let other = self.rules[self.destination(&routes)?];
+            return other.to.as_ref().is_none_or(|to| !to.takes_body()).then(|| {
+                format!(
+                    "{}: it has a `body`, but {} serves its requests: to refuse them, add a line \
+                     like to = \"respond:403\"",
+                    rule.name(),
+                    other.name(),
+                )
+            });
+        }
+        let forwards = matches!(self.site.to, Destination::Server(_) | Destination::Upstream(_));
+        if !forwards || !self.names_scripts(index) {
+            return None;
+        }
+        let sends_source = |&other: &usize| {
+            let is_directory = matches!(self.rules[other].to, Some(Destination::Files(_)))
+                && !self.rules[other].has_pattern();
+            let routes: Vec<_> = routes.iter().copied().filter(|&it| it != other).collect();
+            is_directory && {
+                let combination = self.combination(&[&routes[..], &[other]].concat());
+                combination.destination == Some(other) && combination.layers.contains(&index)
+            }
+        };
+        let other = self.overlapping(rule).find(sends_source)?;
+        Some(format!(
+            "{}: it has no `to`, so {} would send the source of these scripts. To run them, give \
+             it the site's `to`. If that directory has uploads, which must never run, give the \
+             directory's route skip-patterns = true instead",
+            rule.name(),
+            self.rules[other].name(),
+        ))
+    }
+
+    /// Whether a route selects scripts by their names.
+    fn names_scripts(&self, index: usize) -> bool {
+        let rule = self.rules[index];
+        if !rule.has_pattern() {
+            return is_script(rule.path().as_bytes());
+        }
+        let pattern = self.patterns[index].get_or_init(|| rule.compiled_regex());
+        let matches = |extension: &str| {
+            let path = format!("{}/index.{extension}", rule.path().trim_end_matches('/'));
+            pattern.as_ref().is_some_and(|pattern| pattern.is_match(path.as_bytes()))
+        };
+        ["php", "phtml", "cgi", "asp", "aspx", "jsp"].into_iter().any(matches) && !matches("txt")
+    }
+
+    /// Returns the routes that may match some request of `rule`. Some may be repeated.
+    fn overlapping(&self, rule: &RouteRule) -> impl Iterator<Item = usize> {
+        let path = rule.path().as_bytes();
+        let inner = self.paths.starting_with(path).filter(|_| rule.path_match != PathMatch::Exact);
+        let all = self.paths.prefixes_of(path).chain(inner).flat_map(|(_, indexes)| indexes);
+        all.copied().filter(move |&other| self.may_overlap(other, rule))
     }
 
     /// Returns a route without a destination, and those that match all of its requests.
@@ -117,6 +173,10 @@ impl<'a> Nesting<'a> {
 
     /// Returns the route with the destination of a request that matches exactly these.
     fn destination(&self, routes: &[usize]) -> Option<usize> {
+        self.combination(routes).destination
+    }
+
+    fn combination(&self, routes: &[usize]) -> Combination {
         let precedence = |&index: &usize| match self.rules[index] {
             rule if rule.has_pattern() => (Rank::Pattern, Reverse(0), false, index),
             rule => {
@@ -131,7 +191,7 @@ impl<'a> Nesting<'a> {
         for (rank, _, _, index) in sorted {
             matches.push(rank, index);
         }
-        Combination::new(&self.roles, &matches).destination
+        Combination::new(&self.roles, &matches)
     }
 
     /// Returns the status of a route, or else of the site, if that refuses requests.
@@ -186,6 +246,28 @@ mod tests {
             let error = parse(&tables).err();
             assert_eq!(error.is_some(), is_error, "{tables}: {error:?}");
             assert!(error.is_none_or(|it| it.contains("because it has no `to`")), "{tables}");
+        }
+    }
+
+    #[test]
+    fn a_route_that_is_written_for_the_sites_destination_needs_it() {
+        let app = "to = 'http://b'|path = '/app', to = 'files:/srv'";
+        let api = "to = 'respond:403'|path = '/api', to = 'http://b'|path = '/api/internal'";
+        let php = "|suffix = ['.php'], stall = '5m'";
+        for (tables, expected) in [
+            (format!("{app}{php}"), Some("the source")),
+            (format!("{app}|path = '/app/a.php', allow = ['::1']"), Some("the source")),
+            (format!("{api}, body = 'no'"), Some("to refuse them")),
+            (format!("{app}{php}, to = 'http://b'"), None),
+            (format!("{app}, skip-patterns = true{php}"), None),
+            (format!("{app}{php}, path = '/blog'"), None),
+            (format!("{app}|pattern = '^/app/', stall = '5m'"), None),
+            (format!("to = 'http://b'|suffix = ['.css'], to = 'files:/srv'{php}"), None),
+            (format!("{api}, stall = '5m'"), None),
+        ] {
+            let error = parse(&tables).err();
+            assert_eq!(error.is_some(), expected.is_some(), "{tables}: {error:?}");
+            assert!(error.zip(expected).is_none_or(|(it, text)| it.contains(text)), "{tables}");
         }
     }
 

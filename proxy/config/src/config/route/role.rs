@@ -1,7 +1,7 @@
 //! The part that a route plays among the other routes that match a request.
 
 use super::{PathMatch, RouteOrder, RouteRule};
-use crate::config::{Destination, Restrictions, SiteSettings};
+use crate::config::{AddressFilter, Destination, Restrictions, SiteSettings};
 
 /// A kind of restriction. Routes add up, replace and lift each kind separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,7 +77,7 @@ impl Role {
             Stance {
                 is_stated: lifts_addresses,
                 is_own: rule.lists().filter().is_some_and(|it| it.has_deny_list()),
-                is_in_effect: own.access.addresses.iter().any(|it| it.has_deny_list()),
+                is_in_effect: own.access.addresses.iter().any(AddressFilter::has_deny_list),
             },
             Stance::new(
                 rule.basic_auth.is_some(),
@@ -157,9 +157,9 @@ impl Role {
         self.has_destination() || Restriction::ACCESS.into_iter().any(lifts)
     }
 
-    /// Whether it refuses requests, or has a restriction that the site does not have.
+    /// Whether it refuses requests, or states a restriction.
     pub(super) fn protects(&self) -> bool {
-        self.refuses() || self.stances.iter().any(|stance| stance.is_own)
+        self.refuses() || self.restricts_access() || self.stances.iter().any(|it| it.is_own)
     }
 
     pub(super) fn refuses(&self) -> bool {
@@ -196,7 +196,7 @@ impl Role {
 }
 
 impl Stance {
-    fn new<T: PartialEq>(is_stated: bool, of_route: Option<T>, of_site: Option<T>) -> Self {
+    fn new<T: PartialEq>(is_stated: bool, of_route: Option<&T>, of_site: Option<&T>) -> Self {
         let is_in_effect = of_route.is_some();
         Self { is_stated, is_own: is_in_effect && of_route != of_site, is_in_effect }
     }
