@@ -144,7 +144,10 @@ impl<'a> Model<'a> {
                     position(&routes, other) < position(&routes, route)
                 }
             };
-            layers.insert(layers.iter().position(decides).unwrap_or(layers.len()), route);
+            let is_outer = |it: &&Table| is_prefix(route) && is_prefix(it) && !decides(it);
+            let start = layers.iter().rposition(is_outer).map_or(0, |index| index + 1);
+            let above = (start..layers.len()).find(|&index| decides(&layers[index]));
+            layers.insert(above.unwrap_or(layers.len()), route);
         }
         let may_rewrite = |route: &Table| {
             let is_exact = route.get("match") == Some("exact");

@@ -133,8 +133,7 @@ impl Combination {
         let mut layers: Vec<_> =
             contenders.filter(|&index| applying.iter().any(|other| other == index)).collect();
         for index in applying.iter().rev().filter(|&index| roles[index].adjusts) {
-            let keeps = |&other: &usize| keeps_settings(roles, matches, other, index);
-            layers.insert(layers.iter().position(keeps).unwrap_or(layers.len()), index);
+            layers.insert(layer_position(roles, matches, &layers, index), index);
         }
         let rewriter = rewriter(roles, &applying, destination);
         Self { winner, destination, rewriter, layers, additions }
@@ -288,6 +287,17 @@ impl<'a> Contest<'a> {
     fn all(&self) -> impl Iterator<Item = usize> {
         self.order.iter().chain(&self.covered).copied()
     }
+}
+
+/// Returns the position of an adjusting route among the layers.
+fn layer_position(roles: &[Role], matches: &Matches, layers: &[usize], adjusting: usize) -> usize {
+    let keeps = |&layer: &usize| keeps_settings(roles, matches, layer, adjusting);
+    // A prefix always overrides the prefixes around it, even if a pattern lies below them.
+    let is_outer_prefix = |layer: &usize| {
+        matches.prefixes.contains(&adjusting) && matches.prefixes.contains(layer) && !keeps(layer)
+    };
+    let start = layers.iter().rposition(is_outer_prefix).map_or(0, |position| position + 1);
+    layers[start..].iter().position(keeps).map_or(layers.len(), |position| start + position)
 }
 
 /// Whether the keys that a route states hold against those of an adjusting route.
