@@ -74,6 +74,6 @@ fn an_unwritable_directory_is_reported_if_it_is_needed() {
         let text = format!("[limits]\nbuffer-dir = '/dev/null/a'\n{site}\n{route}");
         directory_warning(&Config::parse(&text).unwrap())
     };
-    assert_eq!(warning(""), None);
+    assert_eq!(warning("buffer-responses = false"), None);
     assert!(warning("buffer-responses = true").unwrap().contains("/dev/null/a: Not a directory"));
 }

@@ -73,13 +73,15 @@ fn the_source_of_a_forwarded_script_is_never_sent() {
             ("/admin/index.php", "401"),
             ("/admin/index.php +", "app"),
             ("/admin/s.txt +", "admin/s.txt"),
-            ("/ADMIN/index.php", "401"),
         ];
         check("", &[PHP, ADMIN], &protected).await;
-        check("", &[PHP, &format!("{ADMIN} | to = 'ROOT'")], &protected).await;
+        check("", &[PHP, ADMIN], &[("/ADMIN/index.php", "401")]).await;
+        let directory = format!("{ADMIN} | to = 'ROOT'");
+        check("", &[PHP, &directory], &protected).await;
+        check("", &[PHP, &directory], &[("/ADMIN/index.php", "400")]).await;
         let controller = "suffix = ['.php'] | rewrite-uri = '/run$uri' | reroute = true";
         let run = "path = '/run' | to = 'APP' | skip-patterns = true";
-        check("", &[controller, run, ADMIN], &protected[..3]).await;
+        check("", &[controller, run, ADMIN], &protected).await;
         let uploads = format!("{ADMIN} | skip-patterns = true");
         check("", &[PHP, &uploads], &[("/admin/index.php +", "admin/index.php")]).await;
 

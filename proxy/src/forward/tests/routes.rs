@@ -25,7 +25,7 @@ fn the_upstream_gets_the_path_as_it_was_sent() {
             "to = 'http://{upstream}'
             [[route]]
             path = '/raw/'
-            hsts = 'off'
+            to = 'http://{upstream}'
             [[route]]
             path = '/app'
             strip-prefix = true"

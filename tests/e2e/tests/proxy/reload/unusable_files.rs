@@ -101,23 +101,19 @@ fn passwords_and_bans_load_while_an_edit_is_rejected_but_an_allow_file_waits() {
 }
 
 #[test]
-fn a_route_that_drops_a_password_rejects_an_edit_and_is_closed_after_a_start() {
+fn an_inner_route_keeps_the_password_after_a_reload_and_after_a_start() {
     let site = "to = 'respond:200'\n[[route]]\npath = '/admin'\n\
                 basic-auth = 'DIR/users'\n";
     let edited = format!("{site}[[route]]\npath = '/admin/upload'\nbody-bytes = '1GiB'");
-    for (first, expected) in [(site, "401"), (&edited, "503")] {
+    for first in [site, &edited] {
         let directory = tempfile::tempdir().unwrap();
         let proxy = PlainProxy::start(directory.path(), first);
-        let reload = proxy.reload(&edited);
-        let checks = [&["check"][..], &["check", "--for-reload"], &["check", "--syntax-only"]];
-        for output in checks.map(|command| proxy.command(command)).into_iter().chain([reload]) {
-            let is_named = format!("{output:?}").contains("/admin/upload");
-            assert!(output.code == Some(1) && is_named, "{output:?}");
-        }
+        proxy.reload(&edited).success();
+        proxy.command(&["check"]).success();
         let statuses = ["/", "/admin", "/admin/upload"].map(|it| proxy.curl(it, &[]));
-        assert_eq!(statuses.each_ref().map(|it| &it[..3]), ["200", "401", expected]);
-        let text = findings(&proxy);
-        assert!(text.contains("/admin/upload") && text.contains("critical"), "{text}");
+        assert_eq!(statuses.each_ref().map(|it| &it[..3]), ["200", "401", "401"]);
+        assert_eq!(status(&proxy, "/admin/upload"), "200");
+        assert!(!findings(&proxy).contains("/admin/upload"));
     }
 }
 
