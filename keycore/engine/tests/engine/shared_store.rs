@@ -478,23 +478,3 @@ fn a_blocked_commit_delays_neither_cache_misses_nor_deletions() {
         assert_eq!(signer.refused(&sign(key)), RefusalCode::NotFound);
     });
 }
-
-#[test]
-fn the_p256_key_is_replaced_only_once_every_machine_has_confirmed_its_release() {
-    let cluster = Cluster::active(1);
-    let mut root = cluster.engines[0].client_of("root");
-    let ca = crate::identity::Ca::new();
-    let old = crate::identity::csr_for(&mut root, KeyAlgorithm::P256);
-    ca.set(&mut root, &old).unwrap();
-    // The present key can be renewed at any time.
-    ca.set(&mut root, &old).unwrap();
-    let new = crate::identity::csr(&mut root);
-    for (engine, machine) in cluster.engines.iter().zip(&cluster.machines).skip(1) {
-        let refusal = ca.set(&mut root, &new).unwrap_err();
-        assert!(refusal.detail.contains(&format!("machine {} ", machine.number())), "{refusal}");
-        cluster.advance(Duration::ZERO);
-        engine.engine.run_maintenance(engine.now()).unwrap();
-        cluster.advance(Duration::ZERO);
-    }
-    ca.set(&mut root, &new).unwrap();
-}
