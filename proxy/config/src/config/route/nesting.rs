@@ -1,7 +1,7 @@
 //! Finds the destination of a route that has none of its own, as far as no request is needed.
 
 use std::cell::OnceCell;
-use std::cmp::Reverse;
+use std::cmp::{Reverse, max_by_key};
 
 use super::{Combination, Matches, PathMatch, Pattern, Rank, Role, RouteOrder, RouteRule};
 use crate::config::{Destination, SiteSettings};
@@ -82,27 +82,32 @@ impl<'a> Nesting<'a> {
     pub(in crate::config) fn exposure(&self, index: usize) -> Option<String> {
         let rule = self.rules[index];
         let routes = self.enclosing(index)?;
+        let with = |other: usize| {
+            let routes = routes.iter().copied().filter(|&it| it != other);
+            self.combination(&routes.chain([other]).collect::<Vec<_>>())
+        };
         if rule.body.is_some() && self.error_status(None).is_some() {
-            let other = self.rules[self.destination(&routes)?];
-            return other.to.as_ref().is_none_or(|to| !to.takes_body()).then(|| {
-                format!(
-                    "{}: it has a `body`, but {} serves its requests: to refuse them, add a line \
-                     like to = \"respond:403\"",
-                    rule.name(),
-                    other.name(),
-                )
-            });
+            let serves = |&other: &usize| {
+                self.rules[other].to.as_ref().is_none_or(|to| !to.takes_body())
+                    && with(other).destination == Some(other)
+            };
+            return Some(format!(
+                "{}: it has a `body`, but {} serves its requests: to refuse them, add a line like \
+                 to = \"respond:403\"",
+                rule.name(),
+                self.rules[self.overlapping(rule).find(serves)?].name(),
+            ));
         }
-        let forwards = matches!(self.site.to, Destination::Server(_) | Destination::Upstream(_));
-        if !forwards || !self.names_scripts(index) {
+        if !matches!(self.site.to, Destination::Server(_) | Destination::Upstream(_)) {
             return None;
         }
+        let names = script_names(rule)?;
         let sends_source = |&other: &usize| {
-            let is_directory = matches!(self.rules[other].to, Some(Destination::Files(_)))
-                && !self.rules[other].has_pattern();
-            let routes: Vec<_> = routes.iter().copied().filter(|&it| it != other).collect();
-            is_directory && {
-                let combination = self.combination(&[&routes[..], &[other]].concat());
+            let directory = self.rules[other];
+            let is_directory =
+                matches!(directory.to, Some(Destination::Files(_))) && !directory.has_pattern();
+            is_directory && self.selects_any(index, directory, &names) && {
+                let combination = with(other);
                 combination.destination == Some(other) && combination.layers.contains(&index)
             }
         };
@@ -116,18 +121,17 @@ impl<'a> Nesting<'a> {
         ))
     }
 
-    /// Whether a route selects scripts by their names.
-    fn names_scripts(&self, index: usize) -> bool {
+    /// Whether a route selects one of these files in the directory of another, but not every file.
+    fn selects_any(&self, index: usize, directory: &RouteRule, names: &[String]) -> bool {
         let rule = self.rules[index];
-        if !rule.has_pattern() {
-            return is_script(rule.path().as_bytes());
-        }
-        let pattern = self.patterns[index].get_or_init(|| rule.compiled_regex());
-        let matches = |extension: &str| {
-            let path = format!("{}/index.{extension}", rule.path().trim_end_matches('/'));
-            pattern.as_ref().is_some_and(|pattern| pattern.is_match(path.as_bytes()))
+        let Some(pattern) = self.patterns[index].get_or_init(|| rule.compiled_regex()) else {
+            return true;
         };
-        ["php", "phtml", "cgi", "asp", "aspx", "jsp"].into_iter().any(matches) && !matches("txt")
+        let inner = max_by_key(rule.path(), directory.path(), |path| path.len());
+        let matches = |name: &str| {
+            pattern.is_match(format!("{}/{name}", inner.trim_end_matches('/')).as_bytes())
+        };
+        names.iter().any(|name| matches(name)) && !matches("index.txt")
     }
 
     /// Returns the routes that may match some request of `rule`. Some may be repeated.
@@ -203,6 +207,25 @@ impl<'a> Nesting<'a> {
     }
 }
 
+/// Returns the names of scripts that a route's pattern may be written for; `None` if the route is
+/// not about scripts. A pattern's words are tried as names, for one like `/wp-login\.php$`.
+fn script_names(rule: &RouteRule) -> Option<Vec<String>> {
+    const EXTENSIONS: [&str; 6] = ["php", "phtml", "cgi", "asp", "aspx", "jsp"];
+
+    let Some(text) = rule.regex() else { return is_script(rule.path().as_bytes()).then(Vec::new) };
+    let text = text.replace('\\', "");
+    // Two letters also find `ph(p|tml)`.
+    let lowercase = text.to_ascii_lowercase();
+    let extensions = EXTENSIONS.into_iter().filter(|it| lowercase.contains(&it[..2]));
+    let words = text.split(|it: char| !it.is_ascii_alphanumeric() && !matches!(it, '-' | '_'));
+    let mut names = Vec::new();
+    for extension in extensions {
+        let stems = words.clone().filter(|word| !word.is_empty()).chain(["index"]);
+        names.extend(stems.map(|stem| format!("{stem}.{extension}")));
+    }
+    (!names.is_empty()).then_some(names)
+}
+
 #[cfg(test)]
 mod tests {
     use crate::config::Config;
@@ -258,6 +281,12 @@ mod tests {
             (format!("{app}{php}"), Some("the source")),
             (format!("{app}|path = '/app/a.php', allow = ['::1']"), Some("the source")),
             (format!("{api}, body = 'no'"), Some("to refuse them")),
+            (format!("{app}, allow = ['::1']{php}, allow = ['::2']"), Some("the source")),
+            (format!("{app}|pattern = '^/app/.+[.]ph(p|tml)$', stall = '5m'"), Some("the source")),
+            (format!("{app}|suffix = ['/wp-login.php'], stall = '5m'"), Some("the source")),
+            (format!("{api}, stall = '5m'|pattern = '/[.]git', body = 'no'"), Some("to refuse")),
+            (format!("{app}|pattern = '^/blog/.+[.]php$', stall = '5m'"), None),
+            (format!("{app}|pattern = '/php/.+[.]css$', stall = '5m'"), None),
             (format!("{app}{php}, to = 'http://b'"), None),
             (format!("{app}, skip-patterns = true{php}"), None),
             (format!("{app}{php}, path = '/blog'"), None),
