@@ -13,7 +13,7 @@ pub(super) mod unreachable;
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 
-use http::header::STRICT_TRANSPORT_SECURITY;
+use http::header::{SET_COOKIE, STRICT_TRANSPORT_SECURITY};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
@@ -240,6 +240,17 @@ impl RouteRule {
         self.override_keys(&mut settings, |_| false);
         self.bind_captures(&mut settings);
         settings
+    }
+
+    /// Returns the route for requests that have not passed its access control. They get neither its
+    /// request headers nor its cookies, and can't send those headers themselves.
+    pub fn without_credentials(&self) -> Self {
+        let mut rule = self.clone();
+        let added = rule.add_request_headers.drain(..).chain(rule.append_request_headers.drain(..));
+        rule.remove_request_headers.extend(added.map(|field| RemovedField(field.name)));
+        rule.add_headers.retain(|field| field.name != SET_COOKIE);
+        rule.append_headers.retain(|field| field.name != SET_COOKIE);
+        rule
     }
 
     /// Whether the route only sends a path prefix to a separate destination.

@@ -3,6 +3,7 @@
 //! With patterns and conditions, the possible combinations are too many to build in advance. So
 //! they are built on demand, from the parts of the routes' own entries, and without any I/O.
 
+use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
@@ -109,7 +110,12 @@ impl Combiner {
             return Combined::One(base);
         }
 
-        let mut settings = self.settings(combination.layers.iter().copied());
+        let layer = |index: &usize| match combination.bypassed.contains(index) {
+            true => Cow::Owned(self.rules[*index].without_credentials()),
+            false => Cow::Borrowed(&self.rules[*index]),
+        };
+        let layers: Vec<_> = combination.layers.iter().map(layer).collect();
+        let mut settings = self.site.settings.with_routes(layers.iter().map(|rule| &**rule));
         let own = &entries[winner.unwrap_or(base)];
         let added = &combination.additions.restrictions;
         let upstream = self.upstream(destination.map(|index| &entries[index]), &settings);
@@ -153,10 +159,6 @@ impl Combiner {
         Combined::Several(Arc::new(entry))
     }
 
-    fn settings(&self, layers: impl Iterator<Item = usize>) -> SiteSettings {
-        self.site.settings.with_routes(layers.map(|index| &self.rules[index]))
-    }
-
     /// Returns the settings for the login of one route, or of the site. Those of the other logins
     /// of that kind are left out.
     fn login_settings(
@@ -174,7 +176,8 @@ impl Combiner {
             let position = layers.iter().position(|&it| Some(it) == combination.destination);
             layers.insert(position.unwrap_or(0), owner);
         }
-        self.settings(layers.into_iter().filter(|&it| Some(it) == owner || !has_other_login(it)))
+        layers.retain(|&index| Some(index) == owner || !has_other_login(index));
+        self.site.settings.with_routes(layers.iter().map(|&index| &self.rules[index]))
     }
 
     /// Returns the access control of `own`, which is the winner if there is one, and the additions.

@@ -111,21 +111,9 @@ impl<'a> Model<'a> {
             !winner.has(&["first", "reroute"]) && !(winner.has(&["to"]) && self.refuses(winner));
         let covered = contenders.iter().filter(|it| is_skipped(it) && skipping != Some(0));
         let others: Vec<_> = order.iter().chain(covered).copied().collect();
-        let is_lifted = |route: &Table| {
-            let lifts_addresses = winner.get("deny") == Some("[]") || !serves_content;
-            let is_replaced = |kind: &[&str]| {
-                let first = others.iter().find(|it| self.has_own(it, kind));
-                let is_stated = winner.has(kind) || (kind[0] == "allow" && lifts_addresses);
-                is_stated || !serves_content || first.is_some_and(|it| !ptr::eq(*it, route))
-            };
-            let denies =
-                route.has(&["deny-file"]) || route.get("deny").is_some_and(|it| it != "[]");
-            (denies && lifts_addresses)
-                || KINDS[..3].iter().any(|kind| self.has_own(route, kind) && is_replaced(kind))
-        };
         let applies = |it: &&Table| match has_destination(it) {
             true => is_destination(it),
-            false => ptr::eq(*it, winner) || !(is_skipped(it) || is_lifted(it)),
+            false => ptr::eq(*it, winner) || !is_skipped(it),
         };
         let applying: Vec<_> = routes.iter().copied().filter(applies).collect();
         let mut layers: Vec<_> = order.iter().rev().copied().filter(applies).collect();

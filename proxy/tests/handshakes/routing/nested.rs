@@ -83,10 +83,40 @@ fn the_settings_of_a_protected_route_go_with_its_protection() {
         ("/a.php", "scripts"),
         ("/admin/a.jpg", "private"),
         ("/admin/api", "private"),
-        ("/admin/public", "all"),
+        ("/admin/public/a.jpg", "private"),
     ] {
         let response = send(&proxy, &format!("{path}\n{AS_ANN}"));
         assert!(response.contains(&format!("x-a: {header}\r\n")), "{path}: {response}");
+    }
+}
+
+#[test]
+fn a_route_that_replaces_access_control_loses_only_the_credentials() {
+    let keys = "body = '$request_uri $http_x_key.$http_x_debug.'";
+    let server = start(&format!("plain = 'serve' | to = 'respond:200' | {keys}"), &[]);
+    let (_directory, password) = password();
+    let proxy = start(
+        &format!("to = 'http://{}'", server.plain.unwrap()),
+        &[
+            &format!(
+                "path = '/admin' | {password} | allow = ['127.0.0.0/8'] | strip-prefix = true | \
+                 add-request-headers = ['X-Key: admin'] | remove-request-headers = ['X-Debug'] | \
+                 add-headers = ['Set-Cookie: role=admin']"
+            ),
+            "path = '/admin/public' | basic-auth = 'off'",
+            "path = '/admin/db' | allow = ['127.0.0.1']",
+            "path = '/admin/limited' | deny = ['192.0.2.1']",
+        ],
+    );
+    for (path, body, has_cookie) in [
+        ("/admin/a", "/a admin..", true),
+        ("/admin/limited", "/limited admin..", true),
+        ("/admin/public", "/public ..", false),
+        ("/admin/db", "/db ..", false),
+    ] {
+        let response = send(&proxy, &format!("{path}\n{AS_ANN}\nX-Key: forged\nX-Debug: 1"));
+        assert!(response.ends_with(&format!("\r\n\r\n{body}")), "{path}: {response}");
+        assert_eq!(response.contains("role=admin"), has_cookie, "{path}: {response}");
     }
 }
 

@@ -30,6 +30,9 @@ pub struct Combination {
     pub rewriter: Option<usize>,
     /// The routes whose settings apply. A later one overrides an earlier one.
     pub layers: Vec<usize>,
+    /// The layers whose access control the winner lifts or replaces. The credentials that they add
+    /// are only for those who pass it.
+    pub bypassed: Vec<usize>,
     pub additions: Additions,
 }
 
@@ -104,6 +107,7 @@ impl Combination {
             destination: role.has_destination().then_some(index),
             rewriter: role.rewrites.then_some(index),
             layers: vec![index],
+            bypassed: Vec::new(),
             additions: Additions::default(),
         }
     }
@@ -117,15 +121,10 @@ impl Combination {
         let applying = matches.filtered(|index| {
             let role = &roles[index];
             let is_skipped = skips_patterns && matches.patterns.contains(&index);
-            // The settings of a protected route, such as a credential, are for those who pass it.
-            let is_lifted = |&kind: &Restriction| {
-                role.stance(kind).is_own
-                    && !additions.restrictions.iter().any(|it| (it.kind, it.route) == (kind, index))
-            };
             if role.has_destination() {
                 Some(index) == destination
             } else {
-                Some(index) == winner || !(is_skipped || Restriction::ACCESS.iter().any(is_lifted))
+                Some(index) == winner || !is_skipped
             }
         });
 
@@ -136,7 +135,15 @@ impl Combination {
             layers.insert(layer_position(roles, matches, &layers, index), index);
         }
         let rewriter = rewriter(roles, &applying, destination);
-        Self { winner, destination, rewriter, layers, additions }
+        let is_bypassed = |&index: &usize| {
+            let mut own =
+                Restriction::ACCESS.into_iter().filter(|&it| roles[index].stance(it).is_own);
+            Some(index) != winner
+                && Some(index) != destination
+                && own.any(|kind| !additions.contains(kind, index))
+        };
+        let bypassed = layers.iter().copied().filter(is_bypassed).collect();
+        Self { winner, destination, rewriter, layers, bypassed, additions }
     }
 
     /// Returns the routes that contribute something. Some may be repeated.
@@ -148,6 +155,10 @@ impl Combination {
 }
 
 impl Additions {
+    fn contains(&self, kind: Restriction, route: usize) -> bool {
+        self.restrictions.iter().any(|it| (it.kind, it.route) == (kind, route))
+    }
+
     /// Returns only those that concern access control.
     pub fn access_control(&self) -> Self {
         let mut additions = self.clone();
