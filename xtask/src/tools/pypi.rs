@@ -13,10 +13,10 @@ use crate::error::Error;
 use crate::process::run;
 
 const PACKAGES: [&str; 5] = [
-    "aioquic==1.9.3",
+    "aioquic==1.12.2",
     "pkcs11-check==0.2.3",
     "pkilint==0.13.3",
-    "pyHanko==0.38.1",
+    "pyHanko==0.38.3",
     "python-pkcs11==0.10.1",
 ];
 
