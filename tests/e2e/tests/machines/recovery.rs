@@ -68,6 +68,9 @@ fn republishing_a_lost_store_without_a_dead_machine_requires_accept() {
 fn a_machine_whose_divergence_is_undetectable_saves_its_keys() {
     let mut etcd = Etcd::start(&[]);
     let [mut first, mut second] = Node::cluster(&etcd);
+    // Without the second machine's last commit, which allows its uid, nobody could log in there.
+    let common = second.generate();
+    wait::eventually("the first machine has all commits", || first.signs(common));
     first.stop_link();
     let own = second.generate();
     second.stop();
