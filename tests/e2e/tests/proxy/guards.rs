@@ -260,7 +260,7 @@ fn owning_site(server: &str) -> String {
         "path = '/segments', forward-auth = 'http://{express}/grant', \
          forward-auth-headers = ['X-Auth-User']",
         "path = '/directory/', to = 'respond:403'",
-        "path = '/directory/', match-headers = ['X-Client-Cert-Verified: forged']",
+        "path = '/directory/', match-headers = ['X-Client-Cert-Verified: forged'], to = '{server}'",
     ];
     site(&format!("{server}-headers"), &keys, &routes.map(str::to_owned))
 }

@@ -54,6 +54,8 @@ fn cluster_sites_and_directories_serve_ml_dsa_across_a_rotation() {
 fn acme_orders_an_ml_dsa_certificate() {
     let mut fixture = Fixture::start();
     fixture.ca("root", "65", None);
+    // The script uses this session.
+    fixture.engines.with_password("ca", "login").success();
     let directory = fixture.engines.path("");
     let (_, certificate) = self_signed(&tool::require("openssl"), &directory, "acme");
     let [server] = address::free();
