@@ -242,12 +242,12 @@ impl RouteRule {
         settings
     }
 
-    /// Returns the route for requests that have not passed its access control. They get neither its
-    /// request headers nor its cookies, and can't send those headers themselves.
+    /// Returns the route without its request headers and cookies, for requests that have not passed
+    /// its access control.
     pub fn without_credentials(&self) -> Self {
         let mut rule = self.clone();
-        let added = rule.add_request_headers.drain(..).chain(rule.append_request_headers.drain(..));
-        rule.remove_request_headers.extend(added.map(|field| RemovedField(field.name)));
+        rule.add_request_headers.clear();
+        rule.append_request_headers.clear();
         rule.add_headers.retain(|field| field.name != SET_COOKIE);
         rule.append_headers.retain(|field| field.name != SET_COOKIE);
         rule

@@ -14,9 +14,10 @@ use lru::LruCache;
 use super::{Route, RouteEntry};
 use crate::access::AccessControl;
 use crate::config::{
-    Addition, Combination, Destination, Fallback, Matches, Network, Plain, Restriction,
-    Restrictions, Role, RouteRule, SiteSettings,
+    Addition, Combination, Destination, Fallback, Matches, Network, Plain, RemovedField,
+    Restriction, Restrictions, Role, RouteRule, SiteSettings,
 };
+use crate::header_name::FoldedName;
 use crate::http::policy::{ErrorPages, HttpPolicy};
 use crate::sites::Upstream;
 use crate::sites::rate_limits::RateLimiter;
@@ -116,6 +117,12 @@ impl Combiner {
         };
         let layers: Vec<_> = combination.layers.iter().map(layer).collect();
         let mut settings = self.site.settings.with_routes(layers.iter().map(|rule| &**rule));
+        for &index in &combination.bypassed {
+            // The client must not send a credential itself. Headers of other tables are added later.
+            let names = self.rules[index].add_request_headers.iter().map(|it| it.name.clone());
+            let forgeable = names.filter(|name| !FoldedName::new(name).is_forwarding_header());
+            settings.remove_request_headers.extend(forgeable.map(RemovedField));
+        }
         let own = &entries[winner.unwrap_or(base)];
         let added = &combination.additions.restrictions;
         let upstream = self.upstream(destination.map(|index| &entries[index]), &settings);

@@ -92,16 +92,19 @@ fn the_settings_of_a_protected_route_go_with_its_protection() {
 
 #[test]
 fn a_route_that_replaces_access_control_loses_only_the_credentials() {
-    let keys = "body = '$request_uri $http_x_key.$http_x_debug.'";
+    let keys = "body = '$request_uri $http_x_key.$http_x_debug.$http_x_role'";
     let server = start(&format!("plain = 'serve' | to = 'respond:200' | {keys}"), &[]);
     let (_directory, password) = password();
     let proxy = start(
-        &format!("to = 'http://{}'", server.plain.unwrap()),
+        &format!(
+            "to = 'http://{}' | add-request-headers = ['X-Role: guest']",
+            server.plain.unwrap()
+        ),
         &[
             &format!(
                 "path = '/admin' | {password} | allow = ['127.0.0.0/8'] | strip-prefix = true | \
-                 add-request-headers = ['X-Key: admin'] | remove-request-headers = ['X-Debug'] | \
-                 add-headers = ['Set-Cookie: role=admin']"
+                 add-request-headers = ['X-Key: admin', 'X-Role: admin'] | \
+                 remove-request-headers = ['X-Debug'] | add-headers = ['Set-Cookie: role=admin']"
             ),
             "path = '/admin/public' | basic-auth = 'off'",
             "path = '/admin/db' | allow = ['127.0.0.1']",
@@ -109,10 +112,10 @@ fn a_route_that_replaces_access_control_loses_only_the_credentials() {
         ],
     );
     for (path, body, has_cookie) in [
-        ("/admin/a", "/a admin..", true),
-        ("/admin/limited", "/limited admin..", true),
-        ("/admin/public", "/public ..", false),
-        ("/admin/db", "/db ..", false),
+        ("/admin/a", "/a admin..admin", true),
+        ("/admin/limited", "/limited admin..admin", true),
+        ("/admin/public", "/public ..guest", false),
+        ("/admin/db", "/db ..guest", false),
     ] {
         let response = send(&proxy, &format!("{path}\n{AS_ANN}\nX-Key: forged\nX-Debug: 1"));
         assert!(response.ends_with(&format!("\r\n\r\n{body}")), "{path}: {response}");

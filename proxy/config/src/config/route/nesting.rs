@@ -282,7 +282,7 @@ mod tests {
             (format!("{app}|path = '/app/a.php', allow = ['::1']"), Some("the source")),
             (format!("{api}, body = 'no'"), Some("to refuse them")),
             (format!("{app}, allow = ['::1']{php}, allow = ['::2']"), Some("the source")),
-            (format!("{app}|pattern = '^/app/.+[.]ph(p|tml)$', stall = '5m'"), Some("the source")),
+            (format!("{app}|pattern = '^/app/.+[.]php$', stall = '5m'"), Some("the source")),
             (format!("{app}|suffix = ['/wp-login.php'], stall = '5m'"), Some("the source")),
             (format!("{api}, stall = '5m'|pattern = '/[.]git', body = 'no'"), Some("to refuse")),
             (format!("{app}|pattern = '^/blog/.+[.]php$', stall = '5m'"), None),
