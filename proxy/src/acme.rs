@@ -342,7 +342,7 @@ impl AuthorityTasks {
             let client = self.client_for(site.kind);
             let interim = plan.interim.get(&site.name).cloned().unwrap_or_default();
             let delay = spread.mul_f64(random_fraction());
-            let owned = site.clone().with_interim(&interim);
+            let owned = site.clone();
             let task = tasks.spawn(async move {
                 client.adopt(&owned, interim).await;
                 sleep(delay).await;

@@ -265,6 +265,17 @@ impl AcmeError {
         )
     }
 
+    /// Whether the CA may count the attempt against a name.
+    pub(super) fn is_failed_validation(&self) -> bool {
+        matches!(
+            self,
+            Self::ValidationFailed { .. }
+                | Self::ValidationTimeout { .. }
+                | Self::NoOtherChallenge(_)
+                | Self::NamesOmitted { .. }
+        )
+    }
+
     /// Whether the order should be abandoned after several such errors in a row.
     pub(super) fn is_fatal_if_repeated(&self) -> bool {
         match self {

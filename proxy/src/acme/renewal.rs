@@ -15,7 +15,14 @@ use crate::certs::chain::{self, Chain};
 use crate::config::AcmeUrl;
 
 /// Maximum backoff after failures.
-const MAX_BACKOFF: Duration = Duration::from_secs(6 * 3600);
+pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(6 * 3600);
+
+/// After this many failures, a name that fails its validation is considered dead. They take a month.
+pub(super) const DEAD_NAME_FAILURES: u32 = 120;
+
+/// The interval of attempts for a dead name. Let's Encrypt pauses a name after 1,152 failures, and
+/// forgives one a day.
+pub(super) const DEAD_NAME_INTERVAL: Duration = Duration::from_hours(48);
 
 /// How long before a certificate expires its successor may lack names that fail validation.
 const SUBSET_PERIOD: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -212,6 +219,20 @@ pub(super) fn backoff(
     requested.map_or(jittered, |requested| jittered.max(requested))
 }
 
+/// Returns the minimum delay after this many failures of a name. It ends by `next_subset`, when the
+/// site's other names need a new certificate.
+pub(super) fn dead_name_pause(
+    failures: u32,
+    next_subset: Option<OffsetDateTime>,
+    now: OffsetDateTime,
+) -> Duration {
+    match next_subset {
+        _ if failures < DEAD_NAME_FAILURES => Duration::ZERO,
+        Some(time) => Duration::try_from(time - now).unwrap_or_default().min(DEAD_NAME_INTERVAL),
+        None => DEAD_NAME_INTERVAL,
+    }
+}
+
 /// Returns the certificate's ARI identifier (RFC 9773, section 4.1); `None` if it has no CA
 /// key identifier.
 pub(super) fn certificate_id(chain: &Chain) -> Option<String> {
@@ -284,6 +305,33 @@ mod tests {
         assert!(is_early(day * 29, day * 90) && !is_early(day * 31, day * 90));
         assert!(!may_rotate_key(hour, day * 90) && may_rotate_key(day, day * 90));
         assert!(may_rotate_key(hour, hour * 2) && !may_rotate_key(minute, hour));
+    }
+
+    #[test]
+    fn a_dead_name_is_never_paused_and_delays_no_other_name() {
+        let day = Duration::from_hours(24);
+        for lifetime in [None, Some(day * 90), Some(day * 45), Some(Duration::from_hours(160))] {
+            let cycle = lifetime.map(|it| it - SUBSET_PERIOD.min(it / 3));
+            let start = OffsetDateTime::UNIX_EPOCH;
+            let mut now = start;
+            let mut next_subset = cycle.map(|cycle| now + cycle);
+            // Let's Encrypt's bucket of failures, in days until it is empty.
+            let mut level = Duration::ZERO;
+            let mut failures = 0;
+            while now < start + day * 3650 {
+                failures += 1;
+                level += day;
+                assert!(level < day * 200, "{lifetime:?}: {failures} failures by {now}");
+                if let Some(due) = next_subset.filter(|&due| due <= now) {
+                    assert!(now <= due + 2 * MAX_BACKOFF, "{lifetime:?}: {due} was missed");
+                    next_subset = cycle.map(|cycle| now + cycle);
+                }
+                let usual = backoff(failures, Duration::from_mins(1), lifetime, None);
+                let pause = usual.max(dead_name_pause(failures, next_subset, now));
+                now += pause;
+                level = level.saturating_sub(pause);
+            }
+        }
     }
 
     #[test]

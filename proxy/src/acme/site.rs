@@ -39,7 +39,6 @@ use super::storage::{Storage, parse_chain};
 use super::{MAX_CONCURRENT_ORDERS, Observed, fingerprint, on_blocking_thread, random_fraction};
 use crate::certs::chain::Chain;
 use crate::certs::history::History;
-use crate::certs::retained::RetainedChain;
 use crate::challenges::Challenges;
 use crate::config::{AcmeSettings, AcmeUrl, ChallengeKind, HostPattern, SiteAcmeSettings};
 use crate::metrics::AcmeMetrics;
@@ -87,8 +86,6 @@ pub(crate) struct AcmeSite {
     storage: Storage,
     /// The files of another site whose wildcard covers all hosts of this one.
     pub(super) wildcard: Option<SiteFiles>,
-    /// The names of the interim certificates that the site had when it was added or edited.
-    interim_names: Vec<Box<str>>,
 }
 
 impl AcmeSite {
@@ -133,23 +130,11 @@ impl AcmeSite {
             overrides: overrides.clone(),
             storage,
             wildcard: None,
-            interim_names: Vec::new(),
         })
     }
 
     pub(super) fn with_kind(self, kind: CertificateKind) -> Self {
         Self { name: kind.subject(&self.key_name), kind, ..self }
-    }
-
-    pub(super) fn with_interim(mut self, interim: &[RetainedChain]) -> Self {
-        for it in interim {
-            if let Some(certificates) = it.certificates()
-                && let Ok(chain) = Chain::from_der(certificates, &it.path)
-            {
-                self.interim_names.extend_from_slice(chain.names());
-            }
-        }
-        self
     }
 
     /// Returns how long an attempt may wait for DNS records to propagate.
@@ -268,7 +253,16 @@ impl AcmeClient {
         let skips_cooldown = due_in.is_none()
             && progress.failures == 0
             && progress.early < renewal::MAX_EARLY_ORDERS;
-        let pause = if skips_cooldown { Duration::ZERO } else { progress.pause(SystemTime::now()) };
+        let mut pause =
+            if skips_cooldown { Duration::ZERO } else { progress.pause(SystemTime::now()) };
+        // A dead name must not delay the others after a revocation, or the loss of their key.
+        if progress.failures >= renewal::DEAD_NAME_FAILURES
+            && let Some(chain) = site.stored_certificate().await
+            && OffsetDateTime::now_utc() < renewal::subset_time(&chain)
+            && self.is_ending(site, &chain, schedule).await
+        {
+            pause = pause.saturating_sub(renewal::DEAD_NAME_INTERVAL - renewal::MAX_BACKOFF);
+        }
         let due_in = due_in.unwrap_or_default();
         NextOrder { is_due: due_in.is_zero(), wait: due_in.max(pause) }
     }
@@ -408,7 +402,7 @@ impl AcmeClient {
         let started = SystemTime::now();
         let limit = self.attempt_timeout.saturating_add(site.propagation_time(&settings));
         let mut limit = limit.saturating_mul(site.orders_per_dns_queue(&settings));
-        let at_risk = self.names_at_risk(site, progress, schedule).await;
+        let at_risk = self.names_at_risk(site, schedule).await;
         let mut failed = FailedNames::default();
         if !at_risk.is_empty() {
             failed = FailedNames::collecting();
@@ -540,8 +534,14 @@ impl AcmeClient {
                 let valid = current.filter(|chain| chain.not_after() > OffsetDateTime::now_utc());
                 let lifetime = valid.as_ref().map(renewal::lifetime);
                 let base = self.first_backoff(site);
-                let pause =
+                let mut pause =
                     renewal::backoff(progress.failures, base, lifetime, failure.retry_after());
+                if failure.is_failed_validation() {
+                    let now = OffsetDateTime::now_utc();
+                    let next_subset = valid.as_ref().map(renewal::subset_time);
+                    pause =
+                        pause.max(renewal::dead_name_pause(progress.failures, next_subset, now));
+                }
                 progress.set_pause(SystemTime::now(), pause);
                 let is_withheld = progress.is_finalized && failure.is_inconclusive();
                 if progress.order.is_some() && (is_withheld || failure.is_fatal_if_repeated()) {

@@ -349,9 +349,10 @@ fn check_keys(
     }
     for site in &config.acme_sites() {
         let file = settings.certificate_file(site);
+        let settings = site.acme.apply(settings);
         let Some(site) = AcmeSite::new(&site.host, &site.acme, &file) else { continue };
         let chain = file_io::call(&file, |path| Ok(Chain::load(path).ok())).unwrap_or_default();
-        let found = site_key::choose(keys, &site.name, settings, chain.as_ref())?.preferred;
+        let found = site_key::choose(keys, &site.name, &settings, chain.as_ref())?.preferred;
         warnings.extend(found.warnings.iter().map(|text| format!("acme: {}: {text}", site.name)));
         if let Some(key) = found.existing
             && !key.info.is_confined()

@@ -1,7 +1,7 @@
 //! The rules that keep a site's post-quantum order from harming its classical one.
 //!
 //! Both orders share an account, and so the CA's rate limits. The post-quantum order therefore
-//! waits for the classical one, whose validations it can then reuse, and backs off further.
+//! waits for the classical one, and backs off further.
 
 use std::fs;
 use std::sync::Arc;
@@ -135,7 +135,7 @@ impl AcmeClient {
     pub(super) async fn refuse_device_key(&self, site: &AcmeSite) -> Result<(), AcmeError> {
         let keys = Arc::clone(&self.keys);
         let name = site.key_name.clone();
-        let settings = self.settings.clone();
+        let settings = site.overrides.apply(&self.settings);
         on_blocking_thread(move || {
             let choice = site_key::choose(&*keys, &name, &settings, None)?;
             let mut candidates = [choice.preferred].into_iter().chain(choice.fallback);

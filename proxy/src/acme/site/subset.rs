@@ -4,62 +4,69 @@
 //! Every attempt first orders all names. A smaller order follows only if it rescues a name, so a
 //! name that stays dead costs one failed validation per attempt, and no further certificates.
 
+use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hsm_certs::{AlternativeName, CertificateKind, ServerNames, name_covers};
 use time::OffsetDateTime;
 
 use super::{AcmeClient, AcmeSite, Attempt, Schedule};
-use crate::acme::error::AcmeError;
+use crate::acme::error::{AcmeError, Problem};
+use crate::acme::order::OrderFlow;
 use crate::acme::state::{Omission, Progress};
 use crate::acme::{on_blocking_thread, renewal};
 use crate::certs::chain::Chain;
 use crate::config::AcmeSettings;
 
-/// The names of a site that a smaller order may rescue or omit.
-#[derive(Default)]
-pub(super) struct NamesAtRisk {
-    /// The names that the site's own certificate lacks, or does not serve for much longer.
-    all: Vec<AlternativeName>,
-    /// Those of them that the site is not known to have had a certificate for.
-    uncertified: Vec<AlternativeName>,
-}
+/// The kinds of problems that no name can cause.
+const GENERAL_PROBLEMS: [&str; 9] = [
+    "accountDoesNotExist",
+    "badCSR",
+    "badNonce",
+    "badPublicKey",
+    "externalAccountRequired",
+    "invalidProfile",
+    "orderNotReady",
+    "serverInternal",
+    "userActionRequired",
+];
 
-impl NamesAtRisk {
-    pub(super) fn is_empty(&self) -> bool {
-        self.all.is_empty()
-    }
-}
+/// The attempts that don't search for a refused name, by the failures before them. They follow each
+/// other quickly, and a search takes an order for each name, which the CA limits for all sites.
+const ATTEMPTS_WITHOUT_SEARCH: Range<u32> = 2..9;
+
+/// The period for which Let's Encrypt limits an account's orders.
+const ORDER_LIMIT_PERIOD: Duration = Duration::from_hours(3);
 
 impl AcmeClient {
-    /// Returns no name for a new site, whose first order gets all names or fails.
+    /// Returns the names that a smaller order may rescue or omit: those that the site's certificate
+    /// lacks, or does not serve for much longer.
     pub(super) async fn names_at_risk(
         &self,
         site: &AcmeSite,
-        progress: &Progress,
         schedule: &mut Schedule,
-    ) -> NamesAtRisk {
-        let names = site.names.as_slice();
+    ) -> Vec<AlternativeName> {
+        let mut names = site.names.as_slice().to_vec();
         // The classical certificate serves all names while the post-quantum order fails.
         if names.len() == 1 || site.kind == CertificateKind::PostQuantum {
-            return NamesAtRisk::default();
+            return Vec::new();
         }
-        let own = site.stored_certificate().await;
-        let certified = own.as_ref().map_or(&site.interim_names[..], Chain::names);
-        if certified.is_empty() && progress.origin().is_none() {
-            return NamesAtRisk::default();
+        if let Some(chain) = site.stored_certificate().await
+            && !self.is_ending(site, &chain, schedule).await
+        {
+            names.retain(|name| !chain.names().iter().any(|it| name_covers(it, &name.to_string())));
         }
-        let mut uncertified = names.to_vec();
-        uncertified.retain(|name| !certified.iter().any(|it| name_covers(it, &name.to_string())));
-        let all = match &own {
-            Some(chain) if !self.is_ending(site, chain, schedule).await => uncertified.clone(),
-            _ => names.to_vec(),
-        };
-        NamesAtRisk { all, uncertified }
+        names
     }
 
     /// Whether the site's certificate expires soon, or is unusable already.
-    async fn is_ending(&self, site: &AcmeSite, chain: &Chain, schedule: &mut Schedule) -> bool {
+    pub(super) async fn is_ending(
+        &self,
+        site: &AcmeSite,
+        chain: &Chain,
+        schedule: &mut Schedule,
+    ) -> bool {
         if OffsetDateTime::now_utc() >= renewal::subset_time(chain) || site.is_revoked().await {
             return true;
         }
@@ -79,7 +86,7 @@ impl AcmeClient {
         site: &AcmeSite,
         settings: &AcmeSettings,
         progress: &mut Progress,
-        at_risk: &NamesAtRisk,
+        at_risk: &[AlternativeName],
         attempt: &mut Attempt<'_>,
         mut error: AcmeError,
     ) -> Result<Chain, AcmeError> {
@@ -92,14 +99,35 @@ impl AcmeClient {
         loop {
             let mut causes = attempt.failed.take_names();
             // An order that the CA has not given up may still yield its certificate.
-            if causes.is_empty() && progress.order.is_none() {
-                causes = refused_names(&error, &at_risk.uncertified);
+            if causes.is_empty()
+                && progress.order.is_none()
+                && let Some(problem) = name_problem(&error)
+            {
+                causes = problem.identifiers.to_vec();
+                let mut suspects = remaining.clone();
+                suspects.retain(|name| at_risk.contains(name));
+                // Let's Encrypt names a single culprit only in prose.
+                let may_search = !ATTEMPTS_WITHOUT_SEARCH.contains(&progress.failures)
+                    || error.retry_after() >= Some(ORDER_LIMIT_PERIOD);
+                if causes.is_empty() && suspects.len() > 1 && may_search {
+                    // CAA records are checked only later.
+                    if !problem.is("caa") {
+                        causes = self.refused_alone(settings, &suspects, attempt).await;
+                    }
+                    // The limit may be that for the same names, which is no reason to drop one.
+                    if causes.is_empty() && !problem.is("rateLimited") {
+                        let omissions = suspects.iter().rev().map(|name| omission.with(name));
+                        let omissions = omissions.collect();
+                        let orders = self.order_any(site, settings, progress, attempt, omissions);
+                        return orders.await?.ok_or(error);
+                    }
+                }
             }
             causes.retain(|name| remaining.contains(name));
             remaining.retain(|name| !causes.contains(name));
             // A name that is not at risk still has time for a repair.
-            let may_omit = !causes.is_empty() && causes.iter().all(|it| at_risk.all.contains(it));
-            if !may_omit || !remaining.iter().any(|it| at_risk.all.contains(it)) {
+            let may_omit = !causes.is_empty() && causes.iter().all(|it| at_risk.contains(it));
+            if !may_omit || !remaining.iter().any(|it| at_risk.contains(it)) {
                 return Err(error);
             }
             omission.names.extend(causes.iter().map(|name| name.to_string().into()));
@@ -112,6 +140,66 @@ impl AcmeClient {
                 Err(error) => error,
             };
         }
+    }
+
+    /// Returns the names for which the CA refuses an order of their own. The other orders are left
+    /// to expire, so they cost no validation and no certificate.
+    async fn refused_alone(
+        &self,
+        settings: &AcmeSettings,
+        suspects: &[AlternativeName],
+        attempt: &mut Attempt<'_>,
+    ) -> Vec<AlternativeName> {
+        let Ok(account) = self.open_account(false).await else { return Vec::new() };
+        let mut refused = Vec::new();
+        for name in suspects {
+            let Ok(names) = ServerNames::new([name.clone()]) else { continue };
+            let flow = OrderFlow {
+                account: &account,
+                keys: &self.keys,
+                challenges: &self.challenges,
+                settings,
+                names: &names,
+                dns_lock: &attempt.dns_lock,
+            };
+            match flow.begin(None).await {
+                Ok(_) => {}
+                Err(error) if name_problem(&error).is_some() => refused.push(name.clone()),
+                Err(_) => return Vec::new(),
+            }
+        }
+        refused
+    }
+
+    /// Orders with each omission in turn, until the CA issues a certificate. That finds a name which
+    /// the CA refuses only at finalization, as for a new CAA record.
+    async fn order_any(
+        &self,
+        site: &AcmeSite,
+        settings: &AcmeSettings,
+        progress: &mut Progress,
+        attempt: &mut Attempt<'_>,
+        omissions: Vec<Omission>,
+    ) -> Result<Option<Chain>, AcmeError> {
+        for omission in omissions {
+            let omitted = omission.names.join(" ");
+            tracing::warn!(site = &*site.name, omitted, "ordering the site's other names");
+            progress.omission = Some(omission);
+            match self.order(site, settings, progress, attempt).await {
+                Ok(chain) => return Ok(Some(chain)),
+                Err(error) if progress.order.is_none() && name_problem(&error).is_some() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Omission {
+    fn with(&self, name: &AlternativeName) -> Self {
+        let mut omission = self.clone();
+        omission.names.push(name.to_string().into());
+        omission
     }
 }
 
@@ -133,17 +221,11 @@ impl AcmeSite {
     }
 }
 
-/// Returns the names for which the CA may have refused a whole order.
-fn refused_names(error: &AcmeError, uncertified: &[AlternativeName]) -> Vec<AlternativeName> {
+/// Returns the CA's reason for refusing a whole order, if one of its names may be the cause.
+fn name_problem(error: &AcmeError) -> Option<&Problem> {
     let (AcmeError::Refused { problem, .. } | AcmeError::OrderInvalid(problem)) = error else {
-        return Vec::new();
+        return None;
     };
-    if !problem.identifiers.is_empty() {
-        problem.identifiers.to_vec()
-    } else if problem.is("rateLimited") || problem.is("rejectedIdentifier") {
-        // Let's Encrypt pauses a name that keeps failing, and identifies it only in prose.
-        uncertified.to_vec()
-    } else {
-        Vec::new()
-    }
+    let is_general = GENERAL_PROBLEMS.iter().any(|kind| problem.is(kind));
+    (!is_general || !problem.identifiers.is_empty()).then_some(problem)
 }

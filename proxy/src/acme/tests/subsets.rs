@@ -17,7 +17,6 @@ use super::mock_ca::{CaRequest, CaResponse, GoodCa};
 use crate::acme::dns::mock;
 use crate::acme::site::AcmeSite;
 use crate::certs::chain::Chain;
-use crate::certs::retained::RetainedChain;
 use crate::config::{ChallengeKind, HostPattern, SiteAcmeSettings};
 
 /// A site with the names `a`, `b` and `c`, whose CA validates each name by itself.
@@ -31,8 +30,13 @@ struct Site {
 #[derive(Default)]
 struct Ca {
     dead: &'static str,
-    /// Orders with this name are refused.
-    paused: Option<char>,
+    /// Orders with these names are refused, without a subproblem.
+    paused: &'static str,
+    blocked: &'static str,
+    /// Orders with these names are refused at finalization, without a subproblem.
+    forbidden_by_caa: &'static str,
+    /// Orders with all three names are refused.
+    has_reached_limit: bool,
     /// Orders with this name are refused, with a subproblem that identifies it.
     rejected: Option<char>,
     /// Whether a failed validation invalidates the order's other authorizations.
@@ -43,6 +47,7 @@ struct Ca {
     /// The names of all orders, including refused ones.
     orders: Vec<String>,
     failed_validations: String,
+    issued: usize,
     /// The results of the current order's validations.
     results: HashMap<char, bool>,
     certificate: Option<String>,
@@ -140,11 +145,68 @@ async fn a_name_that_the_ca_refuses_to_accept_is_dropped() {
     assert_eq!(site.attempt().await, ["abc", "ac"]);
 
     site.ca().rejected = None;
-    site.ca().paused = Some('b');
+    site.ca().paused = "b";
     assert_eq!(site.attempt().await, ["abc"]);
     site.store("ac", DAY * 90, DAY);
-    assert_eq!(site.attempt().await, ["abc", "ac"]);
+    assert_eq!(site.attempt().await, ["abc", "a", "b", "c", "ac"]);
     assert!(site.fixture.progress.pause(SystemTime::now()) > DAY / 2, "Retry-After applies");
+}
+
+#[tokio::test]
+async fn the_other_names_are_rescued_whatever_form_the_refusal_has() {
+    type Refusal = fn(&mut Ca);
+    let refusals: [(Refusal, &str); 8] = [
+        (|ca| ca.dead = "b", "ac"),
+        (|ca| ca.rejected = Some('b'), "ac"),
+        (|ca| ca.paused = "b", "ac"),
+        (|ca| ca.blocked = "a", "bc"),
+        (|ca| ca.forbidden_by_caa = "a", "bc"),
+        (|ca| ca.forbidden_by_caa = "c", "ab"),
+        (|ca| (ca.paused, ca.blocked) = ("b", "c"), "a"),
+        (|ca| (ca.dead, ca.forbidden_by_caa) = ("b", "c"), "a"),
+    ];
+    for (index, (refuse, expected)) in refusals.into_iter().enumerate() {
+        for is_new in [false, true] {
+            let mut site = Site::new("").await;
+            refuse(&mut site.ca());
+            if is_new {
+                fs::remove_file(site.file()).unwrap();
+            }
+            site.attempt().await;
+            assert_eq!(site.names(), expected, "{index} {is_new}");
+            site.attempt().await;
+            assert_eq!(site.ca().issued, 1, "{index} {is_new}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_limit_for_the_same_names_drops_no_name() {
+    let mut site = Site::new("").await;
+    site.ca().has_reached_limit = true;
+    assert_eq!(site.attempt().await, ["abc", "a", "b", "c"]);
+    assert_eq!(site.ca().issued, 0);
+    // The quick retries don't repeat the search.
+    site.ca().blocked = "abc";
+    for (failures, orders) in [(2, 1), (8, 1), (9, 4)] {
+        site.fixture.progress.failures = failures;
+        assert_eq!(site.attempt().await.len(), orders);
+    }
+}
+
+#[tokio::test]
+async fn a_dead_name_is_retried_rarely() {
+    let mut site = Site::new("b").await;
+    site.store("ac", DAY * 90, DAY * 80);
+    site.fixture.progress.failures = 1000;
+    assert_eq!(site.attempt().await, ["abc"]);
+    assert!(site.fixture.progress.pause(SystemTime::now()) > DAY);
+
+    // The other names don't wait that long for a new key.
+    let Fixture { keys, client, site, progress, schedule, .. } = &mut site.fixture;
+    assert!(client.next_order(site, progress, schedule).await.wait > DAY);
+    keys.remove(&site.key_label(&client.settings).unwrap());
+    assert!(client.next_order(site, progress, schedule).await.wait <= DAY / 4);
 }
 
 #[tokio::test]
@@ -184,21 +246,6 @@ async fn a_lost_key_ends_the_life_of_a_certificate() {
     let Fixture { keys, client, site: acme_site, .. } = &site.fixture;
     keys.remove(&acme_site.key_label(&client.settings).unwrap());
     assert_eq!(site.attempt().await, ["abc", "ac"]);
-}
-
-#[tokio::test]
-async fn a_new_site_gets_all_names_or_none_unless_it_has_an_interim_certificate() {
-    let mut site = Site::new("a").await;
-    site.store("bc", DAY * 90, DAY * 30);
-    let earlier = Chain::load(&site.file()).unwrap();
-    fs::remove_file(site.file()).unwrap();
-    assert_eq!(site.attempt().await, ["abc"]);
-    assert!(!site.file().exists());
-
-    let interim = [RetainedChain::new("b.example.pem".into(), earlier.certificates())];
-    site.fixture.site = site.fixture.site.clone().with_interim(&interim);
-    assert_eq!(site.attempt().await, ["abc", "bc"]);
-    assert_eq!(site.attempt().await, ["abc"]);
 }
 
 impl Site {
@@ -274,6 +321,10 @@ impl Ca {
                 if csr.params.subject_alt_names != expected {
                     return Some(CaResponse::problem(400, "badCSR", "other names"));
                 }
+                if names.contains(|name| self.forbidden_by_caa.contains(name)) {
+                    return Some(CaResponse::problem(403, "caa", "a CAA record prevents issuance"));
+                }
+                self.issued += 1;
                 self.certificate = Some(issue(issuer, &csr.public_key, names, DAY * 90, DAY * 89));
                 self.order(base)
             }
@@ -300,7 +351,11 @@ impl Ca {
         self.orders.push(names.iter().collect());
         self.results.clear();
         self.certificate = None;
-        if self.paused.is_some_and(|name| names.contains(&name)) {
+        if self.blocked.contains(|name| names.contains(&name)) {
+            return CaResponse::problem(400, "rejectedIdentifier", "blocked");
+        }
+        let is_limited = self.has_reached_limit && names.len() == 3;
+        if is_limited || self.paused.contains(|name| names.contains(&name)) {
             return CaResponse::problem(429, "rateLimited", "paused").with("retry-after", "86400");
         }
         if let Some(name) = self.rejected.filter(|name| names.contains(name)) {

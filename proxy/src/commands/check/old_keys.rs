@@ -51,9 +51,13 @@ pub(super) fn notes(config: &Config, sections: &[Section], stored: &[StoredSite]
          bind the user to it, or adopt a new key of the device instead",
         config.hsm.user
     );
+    let mut by_acme = acme_remedy(&config.acme).to_owned();
+    if config.sites.iter().any(|site| site.acme.key_type.is_some()) {
+        by_acme += ". If a site sets `acme.key-type`, change that instead";
+    }
     let mut notes = Vec::new();
     for (mut names, remedy) in [
-        (ordered, acme_remedy(&config.acme)),
+        (ordered, by_acme.as_str()),
         (others, manual.as_str()),
         (issuers.into_iter().collect(), CA_REMEDY),
         (engine_connection_keys(config), ENGINES_REMEDY),

@@ -264,9 +264,14 @@ fn ca_failures_affect_no_other_site_and_http_01_eventually_succeeds() {
     wait::until("the log reports a failed validation", TIMEOUT, || {
         proxy.log().contains(&format!("could not validate www.{HOST}")).then_some(())
     });
-    assert!(proxy.certificate().is_none());
-    let report = proxy.command(&["check"]);
-    assert!(report.code == Some(1) && report.stdout.contains("yet; the last order"), "{report:?}");
+    // The other name does not wait for it.
+    wait::until("the main name is served", TIMEOUT, || {
+        (run(&mut proxy.curl(HOST, &authority.root())).code == Some(0)).then_some(())
+    });
+    wait::eventually("check reports the missing name", || {
+        let report = proxy.command(&["check"]);
+        report.code == Some(1) && report.stdout.contains(&format!("lacks www.{HOST}; the last"))
+    });
     assert!(!proxy.log().contains("another challenge"), "the configured one must be kept");
     authority.set_address(&format!("www.{HOST}."), None);
     proxy.await_served(&authority.root());

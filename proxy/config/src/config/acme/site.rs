@@ -7,7 +7,9 @@ use keycore_wire::KeyLabel;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::{AcmeSettings, AcmeUrl, ChallengeKind, HttpProxy, NameServer, TsigHash};
+use super::{
+    AcmeKeyAlgorithm, AcmeSettings, AcmeUrl, ChallengeKind, HttpProxy, NameServer, TsigHash,
+};
 use crate::config::units;
 
 /// The keys of `[acme]` that a site overrides. A key that is not set is inherited.
@@ -32,6 +34,8 @@ pub struct SiteAcmeSettings {
     pub profile: Option<String>,
     /// The CA's profile for a second, post-quantum certificate, or "" for none.
     pub post_quantum_profile: Option<String>,
+    /// The type of the site's key.
+    pub key_type: Option<AcmeKeyAlgorithm>,
     /// The label of the TSIG key in the engines. If set, `dns-tsig-name` and `dns-program` are not
     /// inherited.
     #[schemars(with = "Option<String>")]
@@ -124,6 +128,7 @@ impl SiteAcmeSettings {
             challenge: own.challenge.or(base.challenge),
             profile: own.profile.or(base.profile).filter(|profile| !profile.is_empty()),
             post_quantum_profile: self.post_quantum_profile(defaults).map(str::to_owned),
+            key_type: own.key_type.or(base.key_type),
             dns_tsig_key: own.dns_tsig_key.or(base.dns_tsig_key),
             dns_tsig_name: own.dns_tsig_name.or(base.dns_tsig_name),
             dns_tsig_algorithm: own.dns_tsig_algorithm.unwrap_or(base.dns_tsig_algorithm),
@@ -184,7 +189,7 @@ mod tests {
                     dns-tsig-name = 'b'\ndns-tsig-algorithm = 'hmac-sha1'\ndns-server = 'c'\n\
                     dns-resolvers = ['d']\ndns-name-servers = ['e']\ndns-timeout = '1s'\n\
                     dns-delay = '2s'\ndns-check = false\ndns-follow-cname = false\n\
-                    dns-sequential = true\npost-quantum-profile = 'mtc'";
+                    dns-sequential = true\npost-quantum-profile = 'mtc'\nkey-type = 'p256'";
         let expected = Config::parse(&format!("[acme]\nterms-agreed = true\n{keys}")).unwrap().acme;
         assert_eq!(effective(keys, "").unwrap(), expected);
         assert_eq!(effective("", keys).unwrap(), expected);
