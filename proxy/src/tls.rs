@@ -24,8 +24,8 @@ use rustls::{ServerConfig, SupportedCipherSuite};
 pub(crate) use tickets::TicketKeys;
 
 use crate::certs::negotiated::Negotiated;
-use crate::certs::selection::KeyKinds;
-use crate::config::TlsSettings;
+use crate::certs::selection::{KeyKinds, missing_curve};
+use crate::config::{TicketKeySource, TlsSettings};
 use crate::signing;
 use crate::sites::policy::TlsPolicy;
 use crate::sites::{Site, Sites};
@@ -99,6 +99,9 @@ impl Tls {
         let groups = settings.kx_groups();
         let configured = Algorithms::Groups(&groups);
         let ticketer_for = |mut context: [u8; 32], kinds| {
+            if settings.ticket_keys == TicketKeySource::Off {
+                return None;
+            }
             // A session that another preset, or another kind of key, authenticated must not be
             // resumed.
             let kinds: Option<&[u8]> = match kinds {
@@ -110,7 +113,7 @@ impl Tls {
                 let bound = digest(&SHA256, &[&context[..], label].concat());
                 context.copy_from_slice(bound.as_ref());
             }
-            tickets.ticketer_for(context)
+            Some(tickets.ticketer_for(context))
         };
         #[allow(clippy::mutable_key_type, reason = "client policies are hashed by their digest")]
         let mut by_policy = HashMap::<_, ByKeyKinds>::new();
@@ -138,7 +141,9 @@ impl Tls {
                 };
                 let ticketer = ticketer_for(streams::ticket_context(site), kinds);
                 let resolver = Arc::new(resolver);
-                let new = |algorithms| Configs::new(&site.policy, algorithms, &resolver, &ticketer);
+                let new = |algorithms| {
+                    Configs::new(&site.policy, algorithms, &resolver, ticketer.as_ref())
+                };
                 let mut configs = new(if is_cnsa2 { Algorithms::Cnsa2 } else { configured })?;
                 if let Some(stream) = &site.stream {
                     configs = configs.with_alpn(&stream.options.alpn);
@@ -154,8 +159,7 @@ impl Tls {
         let policy = TlsPolicy::default();
         let resolver = Arc::new(SniResolver::Sites(Arc::default()));
         // Initial packets use AES-128-GCM under any preset (RFC 9001, section 5.2).
-        let fallback =
-            Configs::new(&policy, configured, &resolver, &tickets.ticketer(&policy))?.server_order;
+        let fallback = Configs::new(&policy, configured, &resolver, None)?.server_order;
         let quic_initial = QuicServerConfig::try_from(fallback)
             .map_err(|error| rustls::Error::General(error.to_string()))?;
         Ok(Self {
@@ -189,7 +193,7 @@ impl Configs {
         policy: &TlsPolicy,
         algorithms: Algorithms<'_>,
         resolver: &Arc<SniResolver>,
-        ticketer: &Arc<dyn ProducesTickets>,
+        ticketer: Option<&Arc<dyn ProducesTickets>>,
     ) -> Result<Self, rustls::Error> {
         let aes_256 = cipher_suite::TLS13_AES_256_GCM_SHA384;
         let (cipher_suites, kx_groups) = match algorithms {
@@ -201,7 +205,6 @@ impl Configs {
         };
         let provider = CryptoProvider { cipher_suites, kx_groups, ..aws_lc_rs::default_provider() };
         let resolver = Arc::clone(resolver);
-        let ticketer = Arc::clone(ticketer);
         let verifier = policy
             .client_certificates
             .as_ref()
@@ -217,10 +220,12 @@ impl Configs {
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         // Tickets instead of a cache: they work on every worker, and cost no memory and no lock.
         config.session_storage = Arc::new(NoServerSessionStorage {});
-        config.ticketer = match &policy.client_certificates {
-            Some(clients) => Arc::new(handshake::VerifyingTicketer::new(ticketer, clients.clone())),
-            None => ticketer,
-        };
+        if let Some(ticketer) = ticketer.cloned() {
+            config.ticketer = match policy.client_certificates.clone() {
+                Some(clients) => Arc::new(handshake::VerifyingTicketer::new(ticketer, clients)),
+                None => ticketer,
+            };
+        }
         // One ticket instead of rustls's default of two: an HTTP/2 browser opens one connection,
         // and each resumption issues the next ticket. Clients that need more can request them (RFC
         // 9149).
@@ -280,21 +285,21 @@ enum SniResolver {
 
 impl ResolvesServerCert for SniResolver {
     fn resolve(&self, client_hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let handshake = signing::in_progress::current()?;
         let site = match self {
             Self::Sites(sites) => match client_hello.server_name() {
                 Some(name) => sites.for_sni(Some(name))?,
                 // The site may have been selected by the address that the client connected to.
-                None => sites.named(&signing::in_progress::current()?.site)?,
+                None => sites.named(&handshake.site)?,
             },
             Self::Site(site) => site,
         };
-        // These were selected before the handshake began.
-        if (site.certificates.lookup().is_some() || site.certificates.negotiated().is_some())
-            && let Some(certificate) = &signing::in_progress::current()?.certificate
-        {
-            return Some(Arc::clone(certificate));
-        }
-        site.certificates.for_client(&client_hello).cloned()
+        let certificate = match &handshake.certificate {
+            Some(selected) => selected,
+            None => site.certificates.for_client(&client_hello, handshake.version)?,
+        };
+        handshake.missing_curve.set(missing_curve(certificate, &client_hello, handshake.version));
+        Some(Arc::clone(certificate))
     }
 }
 

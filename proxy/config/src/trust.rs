@@ -1,5 +1,6 @@
 //! Verifies certificates by the configured trust anchors, for the proxy and for `hsm-gateway`.
 
+mod p521;
 pub mod pinned;
 
 use std::sync::Arc;
@@ -9,7 +10,9 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::client::{
     WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name,
 };
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs as provider};
+use rustls::crypto::{
+    CryptoProvider, SupportedKxGroup, WebPkiSupportedAlgorithms, aws_lc_rs as provider,
+};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -20,7 +23,7 @@ use rustls::{
 };
 use x509_parser::extensions::GeneralName;
 
-use crate::config::{TlsName, default_kx_groups};
+use crate::config::{KeyExchangeGroup, TlsName, default_kx_groups};
 use pinned::{PinnedCertificates, parse};
 
 /// Verifies servers' certificates by trust anchors. Also accepts a certificate that is an anchor
@@ -79,11 +82,21 @@ impl ServerVerifier {
 
     /// Returns a TLS client configuration that uses this verifier. With a client certificate only
     /// TLS 1.3 is enabled, because the engines sign client handshakes only for that version.
+    ///
+    /// The `preferred` groups are offered before the others, so they get the key shares.
     pub fn client_config(
         self: Arc<Self>,
         client_cert: Option<Arc<CertifiedKey>>,
+        preferred: &[KeyExchangeGroup],
     ) -> Result<ClientConfig, Error> {
-        let kx_groups = default_kx_groups();
+        let preferred = preferred.iter().map(|group| group.implementation());
+        let mut kx_groups = Vec::<&dyn SupportedKxGroup>::new();
+        for group in preferred.chain(default_kx_groups()) {
+            if !kx_groups.iter().any(|it| it.name() == group.name()) {
+                kx_groups.push(group);
+            }
+        }
+        kx_groups.push(&p521::Secp521r1);
         let provider = CryptoProvider { kx_groups, ..provider::default_provider() };
         let builder = ClientConfig::builder_with_provider(Arc::new(provider));
         let builder = match client_cert {

@@ -5,17 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::SystemTime;
 
-use rustls::SignatureScheme;
 use rustls::crypto::aws_lc_rs;
 use rustls::server::ClientHello;
 use rustls::sign::CertifiedKey;
+use rustls::{NamedGroup, ProtocolVersion, SignatureScheme};
 
 use crate::certs::directory::CertificateLookup;
 use crate::certs::interim::InterimCertificate;
 use crate::certs::ml_dsa::{MlDsaChain, ca_schemes};
 use crate::certs::negotiated::Negotiated;
 use crate::config::HostPattern;
-use crate::signing::in_progress;
 
 /// The certificates of a site. Each client gets the best one that it can verify. Empty until the
 /// first ACME order completes.
@@ -203,13 +202,13 @@ impl Certificates {
         Self { prefers_ml_dsa, ..self }
     }
 
-    pub(crate) fn prefers_ml_dsa(&self) -> bool {
-        self.prefers_ml_dsa
-    }
-
     /// Returns the best certificate that a client can verify. If no certificate fits, returns the
     /// first one: rustls then sends the right alert.
-    pub(crate) fn for_client(&self, hello: &ClientHello<'_>) -> Option<&Arc<CertifiedKey>> {
+    pub(crate) fn for_client(
+        &self,
+        hello: &ClientHello<'_>,
+        version: ProtocolVersion,
+    ) -> Option<&Arc<CertifiedKey>> {
         if !self.interim.is_empty()
             && let Some(interim) = self.interim_for(hello.server_name())
         {
@@ -217,35 +216,46 @@ impl Certificates {
         }
         let chosen = match &*self.served {
             [only] => Some(only),
-            all => self.choose(hello).or(all.first()),
+            all => self.choose(hello, version).or(all.first()),
         };
         chosen.map(Served::current)
     }
 
     /// Returns the index of the client's certificate, unless that is the first.
-    pub(crate) fn alternative_for(&self, hello: &ClientHello<'_>) -> Option<usize> {
-        let chosen = (self.served.len() > 1).then(|| self.choose(hello))??;
+    pub(crate) fn alternative_for(
+        &self,
+        hello: &ClientHello<'_>,
+        version: ProtocolVersion,
+    ) -> Option<usize> {
+        let chosen = (self.served.len() > 1).then(|| self.choose(hello, version))??;
         self.served.iter().position(|it| std::ptr::eq(it, chosen)).filter(|&index| index > 0)
     }
 
-    fn choose(&self, hello: &ClientHello<'_>) -> Option<&Served> {
+    fn choose(&self, hello: &ClientHello<'_>, version: ProtocolVersion) -> Option<&Served> {
         // rustls has already removed the schemes that fit none of the client's cipher suites.
         let offered = hello.signature_schemes();
-        let fits = |served: &&Served| supports_any(&served.certificate, offered);
+        let can_sign = |served: &&Served| supports_any(&served.certificate, offered);
+        let is_tls13 = version == ProtocolVersion::TLSv1_3;
+        let fits = |served: &&Served| {
+            can_sign(served)
+                && (is_tls13 || !served.is_ml_dsa)
+                && missing_curve(&served.certificate, hello, version).is_none()
+        };
         let usable = || self.served.iter().filter(|served| !served.is_last_resort.load(Relaxed));
         let ml_dsa = |is_trusted: &dyn Fn(&MlDsaChain) -> bool| {
             let is_accepted = |chain: &MlDsaChain| chain.fits(offered) && is_trusted(chain);
             usable().find(|served| served.ml_dsa.as_deref().is_some_and(is_accepted))
         };
         let authorities = hello.certificate_authorities().unwrap_or_default();
-        let has_tls13 = || in_progress::current().is_none_or(|it| !it.lacks_tls13.get());
         ml_dsa(&|chain| chain.is_issued_by_any(authorities))
-            .or_else(|| ml_dsa(&|_| self.prefers_ml_dsa && has_tls13()))
+            .or_else(|| ml_dsa(&|_| self.prefers_ml_dsa && is_tls13))
             .or_else(|| {
                 usable().filter(fits).find(|it| it.ca_schemes.iter().all(|it| offered.contains(it)))
             })
             .or_else(|| usable().find(fits))
-            .or_else(|| self.served.iter().find(fits))
+            // Some clients accept a curve that they have not offered.
+            .or_else(|| usable().find(can_sign))
+            .or_else(|| self.served.iter().find(can_sign))
     }
 
     /// Moves a certificate behind the others while it has problems, or restores its place. A
@@ -346,6 +356,26 @@ impl Served {
         }
         &self.certificate
     }
+}
+
+/// Returns the curve of a certificate's key if the client has not offered it. Only in TLS 1.2 do a
+/// client's groups also limit the certificate (RFC 8422, section 5.1).
+pub(crate) fn missing_curve(
+    certificate: &CertifiedKey,
+    hello: &ClientHello<'_>,
+    version: ProtocolVersion,
+) -> Option<NamedGroup> {
+    const CURVES: [(NamedGroup, SignatureScheme); 3] = [
+        (NamedGroup::secp256r1, SignatureScheme::ECDSA_NISTP256_SHA256),
+        (NamedGroup::secp384r1, SignatureScheme::ECDSA_NISTP384_SHA384),
+        (NamedGroup::secp521r1, SignatureScheme::ECDSA_NISTP521_SHA512),
+    ];
+
+    if version != ProtocolVersion::TLSv1_2 {
+        return None;
+    }
+    let (curve, _) = CURVES.into_iter().find(|&(_, it)| supports_any(certificate, &[it]))?;
+    (!hello.named_groups()?.contains(&curve)).then_some(curve)
 }
 
 fn supports_any(certificate: &CertifiedKey, offered: &[SignatureScheme]) -> bool {

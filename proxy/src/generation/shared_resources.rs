@@ -496,10 +496,16 @@ fn upstreams(
 ) -> ServerGroups {
     let files = loader.loader;
     let previous = loader.previous.map(|previous| &previous.upstreams);
+    let groups = config.tls.groups.as_deref().unwrap_or_default();
     ServerGroups::new(config, previous, |settings, previous| {
         let mut client_cert = |upstream: &str, path: &Path| loader.load_client_cert(upstream, path);
-        let group =
-            ServerGroup::with_client_cert(settings, Some(&mut client_cert), files, previous);
+        let group = ServerGroup::with_client_cert(
+            settings,
+            groups,
+            Some(&mut client_cert),
+            files,
+            previous,
+        );
         let group = group.unwrap_or_else(|source| {
             let reason = format!("{source}; its requests get 503 until the file is repaired");
             files.fail(Effect::SomeRefused, &reason);

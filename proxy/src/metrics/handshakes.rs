@@ -6,6 +6,7 @@ use keycore_wire::SignatureScheme;
 use rustls::crypto::aws_lc_rs::ALL_KX_GROUPS;
 
 use super::{Collector, Counters, Page};
+use crate::config::is_post_quantum;
 use crate::labels::labels;
 
 labels! {
@@ -104,7 +105,7 @@ impl Collector for KeyExchanges {
         );
         for (group, count) in ALL_KX_GROUPS.iter().zip(&self.0) {
             let name = group.name().as_str().unwrap_or_default().to_ascii_lowercase();
-            let post_quantum = if group.name().post_quantum_secure() { "true" } else { "false" };
+            let post_quantum = if is_post_quantum(group.name()) { "true" } else { "false" };
             family.series(&[("group", &name), ("post_quantum", post_quantum)], count.load(Relaxed));
         }
     }

@@ -30,7 +30,7 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
 ///
 /// Fails if there are no trust anchors.
 pub(crate) fn tls_config(ca: Option<&Path>) -> Result<Arc<ClientConfig>, TrustError> {
-    let mut config = verifier(ca)?.client_config(None)?;
+    let mut config = verifier(ca)?.client_config(None, &[])?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }

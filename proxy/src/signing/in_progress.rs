@@ -2,15 +2,15 @@
 //! state is kept in a task-local value.
 
 use std::cell::{Cell, RefCell};
-use std::future::{Future, pending};
+use std::future::Future;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use rustls::SignatureScheme;
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
+use rustls::{NamedGroup, ProtocolVersion, SignatureScheme};
 use tokio::task::futures::TaskLocalFuture;
 
 use super::budget::{BudgetLimits, NoSlot, Sample, SigningBudget, Slot, Wait};
@@ -28,9 +28,10 @@ pub(crate) struct InProgress {
     pub(crate) site: Arc<str>,
     /// The certificate that was negotiated, or looked up for that name.
     pub(crate) certificate: Option<Arc<CertifiedKey>>,
-    /// Set if the client offers no TLS 1.3, on sites that prefer ML-DSA. rustls does not pass the
-    /// version to the certificate resolver.
-    pub(crate) lacks_tls13: Cell<bool>,
+    /// rustls does not pass the version to the certificate resolver.
+    pub(crate) version: ProtocolVersion,
+    /// The curve of the certificate, if the client has not offered it in TLS 1.2.
+    pub(crate) missing_curve: Cell<Option<NamedGroup>>,
     /// The client's certificates, if it is to be refused as soon as it has proven its key.
     pub(crate) refused_chain: Cell<Vec<CertificateDer<'static>>>,
     /// The client's certificates, if they have passed all checks in this handshake.
@@ -86,26 +87,13 @@ impl Admission {
             refused: Cell::new(false),
         }
     }
-
-    /// Waits for a slot, if this handshake still needs one. See [`SigningBudget::acquire`].
-    pub(crate) async fn acquire(
-        &self,
-        departure: impl Future<Output = tokio::time::Instant>,
-    ) -> Result<(), NoSlot> {
-        if self.resumes || self.signature_requested.get() || self.slot.borrow().is_some() {
-            return Ok(());
-        }
-        let slot = self.budget.acquire(&self.site, self.limits, departure).await?;
-        self.wait.set(slot.wait);
-        self.slot.replace(Some(slot));
-        Ok(())
-    }
 }
 
 impl InProgress {
     pub(crate) fn new(
         site: Arc<str>,
         certificate: Option<Arc<CertifiedKey>>,
+        version: ProtocolVersion,
         signature: Rc<Cell<Option<SignatureTime>>>,
         signing_failed: Arc<AtomicBool>,
         metrics: Arc<Metrics>,
@@ -116,7 +104,8 @@ impl InProgress {
         Self {
             site,
             certificate,
-            lacks_tls13: Cell::new(false),
+            version,
+            missing_curve: Cell::default(),
             refused_chain: Cell::default(),
             verified_chain: Cell::default(),
             signed_by,
@@ -134,12 +123,23 @@ impl InProgress {
         CURRENT.scope(Rc::clone(self), future)
     }
 
-    /// Waits for a slot in the signing budget, if the handshake still needs one. If the site's
-    /// queue is full, the handshake fails.
-    pub(crate) async fn acquire_slot(&self) {
-        if self.admission.acquire(pending()).await.is_err() {
-            self.refuse();
+    /// Whether the handshake is expected to request a signature, and has not done so yet.
+    pub(crate) fn needs_slot(&self) -> bool {
+        !self.admission.resumes && !self.is_signature_requested()
+    }
+
+    /// Waits for a slot, if the handshake needs one. See [`SigningBudget::acquire`].
+    pub(crate) async fn acquire_slot(
+        &self,
+        departure: impl Future<Output = tokio::time::Instant>,
+    ) -> Result<(), NoSlot> {
+        if self.needs_slot() {
+            let Admission { budget, site, limits, slot, wait, .. } = &self.admission;
+            let acquired = budget.acquire(site, *limits, departure).await?;
+            wait.set(acquired.wait);
+            slot.replace(Some(acquired));
         }
+        Ok(())
     }
 
     /// Whether the handshake has requested its only signature.
@@ -184,17 +184,12 @@ impl InProgress {
             return true;
         }
         let Some(slot) = admission.budget.try_acquire(&admission.site, admission.limits) else {
-            self.refuse();
+            admission.refused.set(true);
+            self.mark_signing_failed();
             return false;
         };
         admission.slot.replace(Some(slot));
         true
-    }
-
-    /// Fails the handshake for lack of a slot.
-    fn refuse(&self) {
-        self.admission.refused.set(true);
-        self.mark_signing_failed();
     }
 
     /// Records which engine has signed, and how long it took.

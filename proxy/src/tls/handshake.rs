@@ -11,6 +11,7 @@ mod offered_tickets;
 mod quic;
 mod reject;
 mod resumption;
+mod retry;
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -26,10 +27,11 @@ use std::task::Poll;
 use handshake_fiber::{Fiber, StackPool};
 use rustls::server::{Acceptor, ClientHello};
 use rustls::sign::CertifiedKey;
-use rustls::{CipherSuite, PeerIncompatible, ServerConfig};
+use rustls::{CipherSuite, PeerIncompatible, ProtocolVersion, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
-use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
+use tokio_rustls::server::TlsStream;
+use tokio_rustls::{Accept, LazyConfigAcceptor, StartHandshake};
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub use client_hello::fuzz::CLIENT_HELLO;
@@ -45,15 +47,15 @@ use alert::{
     ACCESS_DENIED, HANDSHAKE_FAILURE, INTERNAL_ERROR, MISSING_EXTENSION, NO_APPLICATION_PROTOCOL,
     Refusal, UNRECOGNIZED_NAME, refuse,
 };
+use client_hello::Fields;
 use established::{Established, establish};
-use offered_tickets::{lacks_tls13, offered_tickets, session_matches_name};
+use offered_tickets::{offered_tickets, session_matches_name};
 use reject::reject_client;
 
 use super::{Tls, TransportKind, streams};
 use crate::boxed;
 use crate::capacity::Capacity;
 use crate::certs::directory::LookupError;
-use crate::certs::negotiated::Negotiated;
 use crate::certs::selection::KeyKinds;
 use crate::certs::{chain, cnsa2};
 use crate::challenges::{is_acme_validation, validated_address};
@@ -209,32 +211,32 @@ impl Handshaker {
         if tls.sites.needs_ja4 {
             ja4 = ja4::fingerprint(&records, TransportKind::Tcp);
         }
-        let is_tls12 = selection.site.certificates.prefers_ml_dsa() && lacks_tls13(&records);
-        let resumes = will_resume(&records, &selection.config, info.sni.as_deref());
+        let progress = self.begin(&selection, &info, signing_failed, &records, limits);
         drop(records);
-        let socket = start.io.get_mut();
-        let departure = async {
-            socket.closed_by_client().await;
-            Instant::now()
-        };
-        let progress =
-            self.admit(&selection, &info, signing_failed, resumes, limits, departure).await?;
-        if socket.is_closed_by_client() {
-            progress.record_departure(Instant::now());
-            return Err(client_left());
+        let Selection { site, config, needs_retry, .. } = selection;
+        if !needs_retry {
+            self.admit(start.io.get_ref(), &progress, site, limits.timer).await?;
         }
-        progress.lacks_tls13.set(is_tls12);
-        let Selection { site, config, .. } = selection;
         if site.stream.is_some() {
             start.io.withhold_all_tickets();
         }
         // `into_stream` already requests the signature, so it must be called inside the future,
         // which runs in a fiber.
+        let state = Rc::clone(&progress);
         let handshake = Box::pin(async move {
-            let mut accept = boxed::new_with(|| start.into_stream(config).into_fallible());
-            boxed_output(&mut *accept).await
+            let accept = boxed::new_with(|| start.into_stream(config));
+            if state.needs_slot() {
+                return FirstHello::Unsigned(accept);
+            }
+            FirstHello::Finished(finish(accept).await)
         });
-        match self.in_fibers(handshake, &progress, limits.timer).await? {
+        let outcome = match self.in_fibers(handshake, &progress, limits.timer).await? {
+            FirstHello::Finished(outcome) => outcome,
+            FirstHello::Unsigned(accept) => {
+                Box::pin(self.retry(accept, &progress, site, limits.timer)).await?
+            }
+        };
+        match outcome {
             Ok(stream) => establish(stream, info.sni, ja4, site, &progress).await,
             Err((error, handshake_io)) => {
                 Err(Box::pin(abort(error, handshake_io, &progress, site)).await)
@@ -242,17 +244,30 @@ impl Handshaker {
         }
     }
 
-    /// Waits for a slot in the signing budget, before any expensive work. Its errors are temporary.
-    /// `departure` is ready once the client has left, and returns when it was last seen.
-    async fn admit(
+    /// Continues a handshake that rustls answers with a HelloRetryRequest, or with an alert.
+    async fn retry(
         &self,
-        Selection { site, certificate, negotiated, alternative, .. }: &Selection<'_>,
+        mut accept: Box<Accept<HandshakeIo<Socket>>>,
+        progress: &Rc<InProgress>,
+        site: &Site,
+        timer: &HandshakeTimer,
+    ) -> Result<Outcome, HandshakeError> {
+        let socket = retry::exchange(&mut accept).await.map_err(HandshakeError::from_io)?;
+        self.admit(socket, progress, site, timer).await?;
+        self.in_fibers(Box::pin(finish(accept)), progress, timer).await
+    }
+
+    /// Creates the state that the handshake shares with its signer. `records` has the ClientHello.
+    fn begin(
+        &self,
+        Selection { site, certificate, negotiated, alternative, config, version, .. }: &Selection<
+            '_,
+        >,
         HandshakeInfo { sni, signature }: &HandshakeInfo,
         signing_failed: Arc<AtomicBool>,
-        resumes: bool,
+        records: &[u8],
         limits: HandshakeLimits<'_>,
-        departure: impl Future<Output = Instant>,
-    ) -> Result<Rc<InProgress>, HandshakeError> {
+    ) -> Rc<InProgress> {
         // A name with a certificate of its own has a queue of its own, like a site.
         let queue = sni.as_deref().filter(|_| certificate.is_some()).unwrap_or(site.name());
         // So does each further key of a site, because one may be much slower than the others.
@@ -261,25 +276,49 @@ impl Handshaker {
             (None, Some(index)) => format!("{queue} {index}").into(),
             (None, None) => queue.into(),
         };
-        let admission = Admission::new(&self.budget, queue, limits.budget, resumes);
-        let acquired = limits.timer.stopped_during(pin!(admission.acquire(departure))).await;
-        match acquired {
-            Ok(()) => {}
-            Err(NoSlot::ClientLeft) => return Err(client_left()),
-            Err(NoSlot::QueueFull) => {
-                site.requests.handshake_refused();
-                self.metrics.shortages.record(Shortage::Signatures(site.name().into()));
-                return Err(HandshakeError::SigningBudget);
-            }
-        }
-        Ok(Rc::new(InProgress::new(
+        let resumes = will_resume(records, config, sni.as_deref());
+        Rc::new(InProgress::new(
             sni.clone().unwrap_or_else(|| Arc::from(site.name())),
             negotiated.as_ref().or(certificate.as_ref()).cloned(),
+            *version,
             Rc::clone(signature),
             signing_failed,
             Arc::clone(&self.metrics),
-            admission,
-        )))
+            Admission::new(&self.budget, queue, limits.budget, resumes),
+        ))
+    }
+
+    /// Waits for a slot in the signing budget, before any expensive work. Its errors are temporary.
+    async fn admit(
+        &self,
+        socket: &Socket,
+        progress: &InProgress,
+        site: &Site,
+        timer: &HandshakeTimer,
+    ) -> Result<(), HandshakeError> {
+        let departure = async {
+            socket.closed_by_client().await;
+            Instant::now()
+        };
+        let acquired = timer.stopped_during(pin!(progress.acquire_slot(departure))).await;
+        acquired.map_err(|reason| self.record_no_slot(&reason, site))?;
+        if socket.is_closed_by_client() {
+            progress.record_departure(Instant::now());
+            return Err(client_left());
+        }
+        Ok(())
+    }
+
+    /// Counts a handshake that got no slot, and returns its error.
+    fn record_no_slot(&self, reason: &NoSlot, site: &Site) -> HandshakeError {
+        match reason {
+            NoSlot::ClientLeft => client_left(),
+            NoSlot::QueueFull => {
+                site.requests.handshake_refused();
+                self.metrics.shortages.record(Shortage::Signatures(site.name().into()));
+                HandshakeError::SigningBudget
+            }
+        }
     }
 
     /// Runs each step in a fiber, so that it can sign, and leaves its secrets on a stack that is
@@ -296,13 +335,8 @@ impl Handshaker {
             let mut permit = None;
             if !progress.is_signature_requested() {
                 let queued = Instant::now();
-                let queues = pin!(async {
-                    // This waits only after a HelloRetryRequest.
-                    progress.acquire_slot().await;
-                    // The semaphore is never closed.
-                    self.fibers.acquire().await
-                });
-                let acquired = timer.stopped_during(queues).await;
+                // The semaphore is never closed.
+                let acquired = timer.stopped_during(pin!(self.fibers.acquire())).await;
                 self.metrics.timings.queue.observe(queued.elapsed());
                 permit = Some(
                     acquired.map_err(|error| HandshakeError::NoStack(io::Error::other(error)))?,
@@ -325,6 +359,16 @@ impl Handshaker {
     }
 }
 
+/// The end of a handshake in rustls. A failure returns the connection.
+type Outcome = Result<Box<TlsStream<HandshakeIo<Socket>>>, (io::Error, HandshakeIo<Socket>)>;
+
+/// How far the first ClientHello has taken a handshake.
+enum FirstHello {
+    Finished(Outcome),
+    /// rustls has not requested the signature, and has not sent its answer yet.
+    Unsigned(Box<Accept<HandshakeIo<Socket>>>),
+}
+
 /// The site, certificate and configuration selected for a client.
 struct Selection<'a> {
     site: &'a Arc<Site>,
@@ -335,6 +379,10 @@ struct Selection<'a> {
     /// The index of the client's certificate among the site's own, unless it is the first.
     alternative: Option<usize>,
     config: Arc<ServerConfig>,
+    /// The highest version that the client offers, which rustls will select.
+    version: ProtocolVersion,
+    /// Whether rustls will answer with a HelloRetryRequest.
+    needs_retry: bool,
 }
 
 impl<'a> Selection<'a> {
@@ -347,6 +395,13 @@ impl<'a> Selection<'a> {
         origin: Origin,
         transport: TransportKind,
     ) -> Result<Self, (Refusal, HandshakeError)> {
+        let message = client_hello::defragment(records);
+        // `None` if the ClientHello was too long to be recorded.
+        let fields = Fields::parse(&message);
+        let version = match &fields {
+            Some(fields) if !fields.offers_tls13() => ProtocolVersion::TLSv1_2,
+            _ => ProtocolVersion::TLSv1_3,
+        };
         let sites = tls.sites.on(origin.listener);
         let host = sites.handshake_host(sni, origin.server);
         // After `SSLRequest`, no site or other stream can be meant.
@@ -387,7 +442,7 @@ impl<'a> Selection<'a> {
         let certificate = match (site.certificates.lookup(), sni) {
             (Some(lookup), Some(name)) => match lookup.find(name).await {
                 found
-                    if let Some(fallback) = site.certificates.for_client(hello)
+                    if let Some(fallback) = site.certificates.for_client(hello, version)
                         && !matches!(&found, Ok(Some(it)) if is_valid_now(it)) =>
                 {
                     Some(Arc::clone(fallback))
@@ -420,10 +475,13 @@ impl<'a> Selection<'a> {
         if site.certificates.is_pending_for(sni) {
             return Err((Refusal::Temporary, HandshakeError::NoCertificate));
         }
-        let negotiated = match site.certificates.negotiated() {
-            Some(all) => Box::pin(negotiate(all, hello, records, sni)).await,
-            None => None,
-        };
+        // rustls ignores the extension in which the client names its trust anchors.
+        let mut negotiated = None;
+        if let Some(all) = site.certificates.negotiated()
+            && let Some(requested) = fields.as_ref().and_then(Fields::requested_anchors)
+        {
+            negotiated = Box::pin(all.for_client(&requested, hello.signature_schemes(), sni)).await;
+        }
         let chosen = negotiated.as_deref().or(certificate.as_deref());
         let kinds = chosen.map_or(site.certificates.key_kinds(), KeyKinds::of);
         match tls.for_client(hello, site, kinds, transport) {
@@ -431,7 +489,9 @@ impl<'a> Selection<'a> {
                 site,
                 certificate,
                 negotiated,
-                alternative: site.certificates.alternative_for(hello),
+                alternative: site.certificates.alternative_for(hello, version),
+                version,
+                needs_retry: fields.is_some_and(|it| retry::is_needed(hello, &it, &config)),
                 config,
             }),
             None => {
@@ -447,20 +507,21 @@ impl<'a> Selection<'a> {
         let name = address.as_deref().unwrap_or(sni);
         let site = tls.sites.ordering_site(name)?;
         let config = site.challenges.as_ref()?.tls_alpn_01_config(name).await?;
-        Some(Self { site, certificate: None, negotiated: None, alternative: None, config })
+        Some(Self {
+            site,
+            certificate: None,
+            negotiated: None,
+            alternative: None,
+            config,
+            version: ProtocolVersion::TLSv1_3,
+            needs_retry: false,
+        })
     }
 }
 
-/// Returns the certificate whose trust anchor the client names. rustls ignores that extension.
-async fn negotiate(
-    certificates: &Negotiated,
-    hello: &ClientHello<'_>,
-    records: &[u8],
-    sni: Option<&str>,
-) -> Option<Arc<CertifiedKey>> {
-    let message = client_hello::defragment(records);
-    let requested = client_hello::Fields::parse(&message)?.requested_anchors()?;
-    certificates.for_client(&requested, hello.signature_schemes(), sni).await
+async fn finish(accept: Box<Accept<HandshakeIo<Socket>>>) -> Outcome {
+    let mut accept = boxed::new_with(|| accept.into_fallible());
+    boxed_output(&mut *accept).await
 }
 
 /// Awaits a future of tokio-rustls, and boxes its result before anything else moves it. The states
@@ -501,6 +562,11 @@ where
         let error = HandshakeError::from_io(error);
         if let HandshakeError::Disconnected(_) = error {
             progress.record_departure(Instant::now());
+        }
+        if let HandshakeError::Tls(rustls::Error::AlertReceived(alert)) = error
+            && let Some(curve) = progress.missing_curve.get()
+        {
+            return HandshakeError::MissingCurve { curve, alert };
         }
         return error;
     }

@@ -13,6 +13,7 @@ mod ticketer;
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -21,7 +22,6 @@ use tokio::time::{Instant, sleep};
 
 use crate::config::TicketKeySource;
 use crate::signing::keys::{KeySource, LoginState, TICKET_PERIOD, TicketSecret, TicketSecretError};
-use crate::sites::policy::TlsPolicy;
 use crate::throttle::Throttle;
 use crate::unix_time;
 use reset_key::ResetKey;
@@ -52,6 +52,8 @@ pub(crate) struct TicketKeys {
     /// Read at each handshake, and written four times a day. The lock is held only while a pointer
     /// is copied.
     ring: RwLock<Arc<Ring>>,
+    /// Changed only under the write lock of `ring`.
+    is_wiped: AtomicBool,
     log_throttle: Throttle,
 }
 
@@ -62,14 +64,9 @@ impl TicketKeys {
         ring.generate_local(period_now())?;
         Ok(Arc::new(Self {
             ring: RwLock::new(Arc::new(ring)),
+            is_wiped: AtomicBool::new(false),
             log_throttle: Throttle::with_burst(1, Duration::from_secs(600)),
         }))
-    }
-
-    /// Returns a ticketer for sites with this policy. Its tickets are invalid under any other
-    /// policy.
-    pub(crate) fn ticketer(self: &Arc<Self>, policy: &TlsPolicy) -> Arc<dyn ProducesTickets> {
-        self.ticketer_for(policy.ticket_context())
     }
 
     /// Returns a ticketer whose tickets are valid only in this context.
@@ -85,11 +82,22 @@ impl TicketKeys {
 
     /// Returns the QUIC stateless reset key for this address. It is derived from the ticket key, so
     /// a new process can reset the connections of one that crashed.
-    pub(crate) fn reset_key(&self, address: SocketAddr) -> Arc<dyn quinn_proto::crypto::HmacKey> {
-        Arc::new(ResetKey::new(self.ring(), address))
+    pub(crate) fn reset_key(
+        self: &Arc<Self>,
+        address: SocketAddr,
+    ) -> Arc<dyn quinn_proto::crypto::HmacKey> {
+        Arc::new(ResetKey::new(Arc::clone(self), address))
     }
 
-    /// Rotates the keys. Never returns. Runs on one worker and uses its connections to the engines.
+    /// Drops all keys permanently.
+    pub(crate) fn wipe(&self) {
+        let mut ring = self.ring.write().unwrap_or_else(PoisonError::into_inner);
+        self.is_wiped.store(true, Relaxed);
+        *ring = Arc::default();
+    }
+
+    /// Rotates the keys until they are wiped. Runs on one worker and uses its connections to the
+    /// engines.
     /// `source` is called in each iteration, since a reload may change the setting.
     pub(crate) async fn rotate(
         self: Arc<Self>,
@@ -98,11 +106,12 @@ impl TicketKeys {
     ) {
         let mut last_cleanup = None;
         let mut login = keys.login_state();
-        loop {
+        while !self.is_wiped.load(Relaxed) {
             let now = period_now();
             let source = source();
             let complete = match source {
-                TicketKeySource::Engines => self.fetch(&*keys, now).await,
+                // Shared limits and QUIC's stateless resets need the keys, too.
+                TicketKeySource::Engines | TicketKeySource::Off => self.fetch(&*keys, now).await,
                 TicketKeySource::Process => {
                     // Other proxies still have the shared keys, but their tickets must no longer be
                     // accepted here.
@@ -110,7 +119,7 @@ impl TicketKeys {
                     true
                 }
             };
-            if complete && source == TicketKeySource::Engines && last_cleanup != Some(now) {
+            if complete && source != TicketKeySource::Process && last_cleanup != Some(now) {
                 last_cleanup = delete_unused(&*keys, now).await.ok().map(|()| now);
             }
             let delay = if complete { MAX_SLEEP.min(until_next_period()) } else { RETRY_INTERVAL };
@@ -221,7 +230,12 @@ impl TicketKeys {
     fn update(&self, change: impl FnOnce(&mut Ring) -> Result<(), rustls::Error>) {
         let mut ring = Ring::clone(&self.ring());
         match change(&mut ring) {
-            Ok(()) => *self.ring.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(ring),
+            Ok(()) => {
+                let mut current = self.ring.write().unwrap_or_else(PoisonError::into_inner);
+                if !self.is_wiped.load(Relaxed) {
+                    *current = Arc::new(ring);
+                }
+            }
             // The random number generator failed. The next iteration retries.
             Err(error) => tracing::error!(%error, "no new ticket key"),
         }

@@ -17,8 +17,8 @@ use super::health::{HealthPolicy, ServerState};
 use super::metrics::AbortedResponses;
 use super::tls::{ClientCertLoader, ClientTls};
 use crate::config::{
-    Balance, CookieName, ErrorStatus, HashBy, HostHeader, ProxyProtocol, UpstreamProtocol,
-    UpstreamScheme, UpstreamSettings, UpstreamUrl,
+    Balance, CookieName, ErrorStatus, HashBy, HostHeader, KeyExchangeGroup, ProxyProtocol,
+    UpstreamProtocol, UpstreamScheme, UpstreamSettings, UpstreamUrl,
 };
 use crate::file_loader::FileLoader;
 use crate::metrics::RequestTimes;
@@ -139,17 +139,19 @@ impl ServerGroup {
         settings: &UpstreamSettings,
         previous: Option<&Self>,
     ) -> Result<Arc<Self>, TrustError> {
-        Self::with_client_cert(settings, None, &FileLoader::default(), previous)
+        Self::with_client_cert(settings, &[], None, &FileLoader::default(), previous)
     }
 
     /// Creates the group that `settings` describes. Servers of `previous` whose settings are
     /// unchanged are reused. `client_cert` loads the client certificate, if the servers need one.
+    /// `groups` is `tls.groups`.
     ///
     /// # Errors
     ///
     /// [`TrustError`], also if a certificate can't be read or its key is not available.
     pub(crate) fn with_client_cert(
         settings: &UpstreamSettings,
+        groups: &[KeyExchangeGroup],
         client_cert: Option<ClientCertLoader<'_, '_>>,
         files: &FileLoader<'_>,
         previous: Option<&Self>,
@@ -162,7 +164,7 @@ impl ServerGroup {
                 }
                 None => None,
             };
-            Some(Arc::new(ClientTls::new(settings, client_cert, files)?))
+            Some(Arc::new(ClientTls::new(settings, groups, client_cert, files)?))
         } else {
             None
         };

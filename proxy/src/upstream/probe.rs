@@ -37,7 +37,7 @@ impl UpstreamProbe {
         let is_secure = !settings.tls_name_follows_host()
             && settings.servers.iter().any(|server| server.scheme() == UpstreamScheme::Https);
         let tls = is_secure
-            .then(|| ClientTls::new(settings, client_cert, &FileLoader::default()))
+            .then(|| ClientTls::new(settings, &[], client_cert, &FileLoader::default()))
             .transpose()?;
         Ok(Self {
             tls: tls.map(Arc::new),

@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::config::{TlsName, UpstreamProtocol, UpstreamSettings};
+use crate::config::{KeyExchangeGroup, TlsName, UpstreamProtocol, UpstreamSettings};
 use crate::file_loader::{FileLoader, Role};
 use crate::http::authority::without_brackets;
 use crate::outgoing::trust::{
@@ -50,16 +50,17 @@ pub(crate) type ClientCertLoader<'a, 'b> =
 
 impl ClientTls {
     /// Trusts the anchors in `tls-ca`, or those of the system. `client_cert` is the client
-    /// certificate for the servers, if they need one.
+    /// certificate for the servers, if they need one. `groups` are offered before the others.
     pub(super) fn new(
         settings: &UpstreamSettings,
+        groups: &[KeyExchangeGroup],
         client_cert: Option<Arc<CertifiedKey>>,
         files: &FileLoader<'_>,
     ) -> Result<Self, TrustError> {
         let ca = settings.tls_ca.as_deref();
         let name = settings.tls_name.as_ref();
         let anchors = load_anchors(ca, files)?.to_vec();
-        Self::from_anchors(anchors, name, &settings.tls_verify_names, client_cert)?
+        Self::from_anchors(anchors, name, &settings.tls_verify_names, groups, client_cert)?
             .ok_or_else(|| no_anchors_error(ca))
     }
 
@@ -68,11 +69,12 @@ impl ClientTls {
         mut anchors: Vec<CertificateDer<'static>>,
         name: Option<&TlsName>,
         verified: &[TlsName],
+        groups: &[KeyExchangeGroup],
         client_cert: Option<Arc<CertifiedKey>>,
     ) -> Result<Option<Self>, TrustError> {
         // The order in which a directory lists the anchors does not matter.
         anchors.sort_unstable_by(|one, other| one.as_ref().cmp(other.as_ref()));
-        let mut fingerprint = format!("{name:?}{verified:?}").into_bytes();
+        let mut fingerprint = format!("{name:?}{verified:?}{groups:?}").into_bytes();
         anchors
             .iter()
             .for_each(|anchor| fingerprint.extend_from_slice(digest(&SHA256, anchor).as_ref()));
@@ -85,7 +87,7 @@ impl ClientTls {
                 fingerprint.extend_from_slice(digest(&SHA256, certificate).as_ref());
             }
         }
-        let mut config = verifier.client_config(client_cert)?;
+        let mut config = verifier.client_config(client_cert, groups)?;
         config.resumption = Resumption::in_memory_sessions(MAX_SESSIONS);
         let opaque = Arc::new(config.clone());
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -204,7 +206,7 @@ mod tests {
         let name = || Some(parsed.clone());
         let from_anchors = |anchors: &[&CertificateDer<'static>], name: Option<TlsName>| {
             let anchors = anchors.iter().map(|&anchor| anchor.clone()).collect();
-            ClientTls::from_anchors(anchors, name.as_ref(), &[], None).unwrap().unwrap()
+            ClientTls::from_anchors(anchors, name.as_ref(), &[], &[], None).unwrap().unwrap()
         };
         let before = from_anchors(&[&one, &other], None);
         assert!(before == from_anchors(&[&other, &one], None));
@@ -212,7 +214,7 @@ mod tests {
         assert!(before != from_anchors(&[&one, &other], name()));
         assert!(from_anchors(&[&one], name()) == from_anchors(&[&one], name()));
         assert!(
-            ClientTls::from_anchors(vec![CertificateDer::from(vec![1])], None, &[], None)
+            ClientTls::from_anchors(vec![CertificateDer::from(vec![1])], None, &[], &[], None)
                 .unwrap()
                 .is_none()
         );

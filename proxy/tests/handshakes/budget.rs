@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use rustls::HandshakeKind;
+use rustls::crypto::aws_lc_rs::kx_group::{SECP384R1, X25519};
 
 use crate::support::{Client, Signing, TEST_TIMEOUT, TestProxy, config, get};
 
@@ -134,6 +135,42 @@ fn clients_that_disconnect_while_queued_cost_no_signature() {
     proxy.release();
     slow.join().unwrap().unwrap();
     patient.join().unwrap().unwrap();
+    assert_eq!(proxy.signatures(), 2);
+}
+
+#[test]
+fn a_client_with_a_retry_waits_once_and_only_until_it_leaves() {
+    let proxy = with_one_slot(5);
+    let slow = proxy.connect_in_background("slow.example");
+    proxy.wait_for_signatures(1);
+    // Like OpenSSL 3.0, it sends a share only for X25519.
+    let client = Client::new(&proxy).groups(&[X25519, SECP384R1]);
+    // The HelloRetryRequests arrive although no slot is free.
+    let mut clients: Vec<_> = (0..3).map(|_| client.until_second_flight("a.example")).collect();
+    let mut rests = Vec::new();
+    for (tls, stream) in &mut clients {
+        let mut flight = Vec::new();
+        while tls.wants_write() {
+            tls.write_tls(&mut flight).unwrap();
+        }
+        rests.push(flight.split_off(50));
+        stream.write_all(&flight).unwrap();
+    }
+    for (count, ((_, stream), rest)) in clients.iter_mut().zip(rests).enumerate() {
+        // Only a whole ClientHello joins the queue.
+        proxy.wait_for_metric(&format!("hsm_proxy_signing_queue {count}\n"));
+        stream.write_all(&rest).unwrap();
+    }
+    proxy.wait_for_metric("hsm_proxy_signing_queue 3\n");
+    clients.truncate(1);
+    proxy.wait_for_metric("hsm_proxy_signing_queue 1\n");
+    proxy.release();
+    slow.join().unwrap().unwrap();
+    let (tls, stream) = &mut clients[0];
+    while tls.is_handshaking() {
+        tls.complete_io(stream).unwrap();
+    }
+    assert_eq!(tls.handshake_kind(), Some(HandshakeKind::FullWithHelloRetryRequest));
     assert_eq!(proxy.signatures(), 2);
 }
 

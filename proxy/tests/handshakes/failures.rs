@@ -69,6 +69,11 @@ fn failed_handshakes_are_logged_with_client_sni_and_category() {
         line.contains("category=\"client-refused\"") && line.contains("sni=\"a.example\""),
         "{line}"
     );
+    let without_p256 = Client::new(&proxy)
+        .versions(&[&rustls::version::TLS12])
+        .groups(&[rustls::crypto::aws_lc_rs::kx_group::X25519]);
+    let line = failing(without_p256.with_untrusted_roots(), "a.example");
+    assert!(line.contains("nothing-in-common") && line.contains("offered secp256r1"), "{line}");
 
     let mut plain_http = TcpStream::connect(proxy.address()).unwrap();
     plain_http.write_all(b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n").unwrap();

@@ -2,9 +2,9 @@
 
 use std::io::{Read, Write};
 
-use rustls::version::TLS13;
+use rustls::version::{TLS12, TLS13};
 
-use crate::support::{Client, Signing, TestProxy, config};
+use crate::support::{Client, Signing, TestProxy, config, get};
 
 /// If the ticket came later, a client that uses Nagle's algorithm would delay its request until its
 /// Finished message is acknowledged.
@@ -39,4 +39,22 @@ fn ticket_accompanies_the_response_to_a_request_sent_with_finished() {
     rustls::Stream::new(&mut connection, &mut socket).read_exact(&mut response).unwrap();
     assert_eq!(&response, b"HTTP/1.1 200 OK");
     assert_eq!(connection.tls13_tickets_received(), 1);
+}
+
+#[test]
+fn tickets_can_be_turned_off_by_a_reload() {
+    for version in [&TLS13, &TLS12] {
+        let proxy = TestProxy::start(config(&[&["a.example"]]), Signing::Immediate);
+        let client = Client::new(&proxy).versions(&[version]);
+        get(&mut client.connect("a.example").unwrap(), "a.example");
+        let mut config = proxy.config();
+        config.tls = toml::from_str("ticket-keys = 'off'").unwrap();
+        proxy.reload(&config).unwrap();
+        // The first of these still offers a ticket.
+        for _ in 0..2 {
+            let mut connection = client.connect("a.example").unwrap();
+            assert!(get(&mut connection, "a.example").contains("full TLS"), "{version:?}");
+            assert_eq!(connection.tls().tls13_tickets_received(), 0);
+        }
+    }
 }

@@ -1,9 +1,10 @@
 //! The `[tls]` table.
 
+use rustls::NamedGroup;
 use rustls::crypto::SupportedKxGroup;
 use rustls::crypto::aws_lc_rs::{DEFAULT_KX_GROUPS, kx_group};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 
 use super::host::HostPattern;
 
@@ -13,9 +14,9 @@ use super::host::HostPattern;
 pub struct TlsSettings {
     /// The versions and algorithms for clients.
     pub preset: TlsPreset,
-    /// The key exchange groups that clients may use, in any order. Post-quantum groups are
-    /// preferred, and then "secp384r1". Defaults to "x25519mlkem768", "mlkem1024", "secp384r1",
-    /// "x25519" and "secp256r1".
+    /// The key exchange groups that clients may use. Post-quantum groups are preferred, and then
+    /// "secp384r1". Upstreams are offered these first, in this order. Defaults to all but
+    /// "mlkem768".
     pub groups: Option<Vec<KeyExchangeGroup>>,
     /// A host of the site that serves clients with a missing or unknown server name (SNI). By
     /// default, they are rejected.
@@ -35,13 +36,20 @@ impl TlsSettings {
     }
 }
 
-/// Returns rustls's groups in its order, and MLKEM1024 for peers that follow CNSA 2.0.
+/// Returns rustls's groups in its order, and then those for peers that require NIST's curves or
+/// follow CNSA 2.0.
 pub(crate) fn default_kx_groups() -> Vec<&'static dyn SupportedKxGroup> {
-    [DEFAULT_KX_GROUPS, &[kx_group::MLKEM1024]].concat()
+    let others = [kx_group::SECP256R1MLKEM768, kx_group::SECP384R1MLKEM1024, kx_group::MLKEM1024];
+    [DEFAULT_KX_GROUPS, &others].concat()
 }
 
-/// A key exchange group, by its name in IANA's registry, in lower case.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
+/// Whether a group resists quantum computers. rustls's own answer omits one.
+pub fn is_post_quantum(group: NamedGroup) -> bool {
+    group.post_quantum_secure() || group == NamedGroup::secp384r1MLKEM1024
+}
+
+/// A key exchange group, by its name in IANA's registry, in any case.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum KeyExchangeGroup {
     /// X25519 with ML-KEM-768, which browsers use.
@@ -63,6 +71,18 @@ pub enum KeyExchangeGroup {
 }
 
 impl KeyExchangeGroup {
+    /// Each group with its name, followed by OpenSSL's other names for it.
+    pub(crate) const NAMES: [(Self, &[&str]); 8] = [
+        (Self::X25519Mlkem768, &["x25519mlkem768"]),
+        (Self::Secp256r1Mlkem768, &["secp256r1mlkem768"]),
+        (Self::Secp384r1Mlkem1024, &["secp384r1mlkem1024"]),
+        (Self::Mlkem768, &["mlkem768"]),
+        (Self::Mlkem1024, &["mlkem1024"]),
+        (Self::Secp384r1, &["secp384r1", "p-384"]),
+        (Self::X25519, &["x25519"]),
+        (Self::Secp256r1, &["secp256r1", "p-256", "prime256v1"]),
+    ];
+
     /// Returns rustls's implementation of the group.
     pub fn implementation(self) -> &'static dyn SupportedKxGroup {
         match self {
@@ -75,6 +95,21 @@ impl KeyExchangeGroup {
             Self::X25519 => kx_group::X25519,
             Self::Secp256r1 => kx_group::SECP256R1,
         }
+    }
+}
+
+impl<'de> Deserialize<'de> for KeyExchangeGroup {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        for (group, names) in Self::NAMES {
+            if names.iter().any(|name| name.eq_ignore_ascii_case(&text)) {
+                return Ok(group);
+            }
+        }
+        let known = Self::NAMES.map(|(_, names)| names[0]).join(", ");
+        Err(serde::de::Error::custom(format_args!(
+            "{text:?} is not a supported group: use one of {known}"
+        )))
     }
 }
 
@@ -126,4 +161,6 @@ pub enum TicketKeySource {
     Engines,
     /// Random keys of this process.
     Process,
+    /// No tickets are sent or accepted, so every handshake needs a signature.
+    Off,
 }

@@ -5,18 +5,7 @@ use std::collections::BTreeSet;
 use super::notes::Notes;
 use super::server::Server;
 use super::syntax::Directive;
-
-/// The names of `tls.groups`, each with OpenSSL's other names for it.
-const GROUPS: [(&str, &[&str]); 8] = [
-    ("x25519mlkem768", &[]),
-    ("secp256r1mlkem768", &[]),
-    ("secp384r1mlkem1024", &[]),
-    ("mlkem768", &[]),
-    ("mlkem1024", &[]),
-    ("secp384r1", &["p-384"]),
-    ("x25519", &[]),
-    ("secp256r1", &["p-256", "prime256v1"]),
-];
+use crate::config::KeyExchangeGroup;
 
 /// Returns the groups of these TLS servers; `None` if the proxy's default applies.
 pub(super) fn translate<'a, 'b: 'a>(
@@ -60,9 +49,9 @@ fn parse(list: &str) -> Option<Vec<&'static str>> {
         names.insert(name);
     }
     let mut groups = Vec::new();
-    for (group, aliases) in GROUPS {
-        if names.contains(group) || aliases.iter().any(|alias| names.contains(*alias)) {
-            groups.push(group);
+    for (_, spellings) in KeyExchangeGroup::NAMES {
+        if spellings.iter().any(|spelling| names.contains(*spelling)) {
+            groups.push(spellings[0]);
         }
     }
     if groups.is_empty() { None } else { Some(groups) }

@@ -3,6 +3,8 @@
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) mod fuzz;
 
+use rustls::NamedGroup;
+
 use crate::certs::trust_anchor::RequestedAnchors;
 use crate::tls_codec::{take, vector};
 
@@ -48,6 +50,21 @@ impl<'a> Fields<'a> {
 
         let versions = self.extension(SUPPORTED_VERSIONS).and_then(|mut it| vector::<1>(&mut it));
         versions.unwrap_or_default().as_chunks::<2>().0.contains(&TLS13)
+    }
+
+    pub(super) fn has_key_share(&self, group: NamedGroup) -> bool {
+        const KEY_SHARE: u16 = 51;
+
+        let shares = self.extension(KEY_SHARE).and_then(|mut it| vector::<2>(&mut it));
+        let mut shares = shares.unwrap_or_default();
+        while let Some(id) = take(&mut shares, 2)
+            && vector::<2>(&mut shares).is_some()
+        {
+            if id == group.to_array() {
+                return true;
+            }
+        }
+        false
     }
 
     /// Returns the trust anchors that a client of TLS 1.3 names.

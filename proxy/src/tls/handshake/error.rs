@@ -3,7 +3,8 @@
 use std::io;
 
 use rustls::{
-    AlertDescription, CertificateError, InvalidMessage, PeerIncompatible, PeerMisbehaved,
+    AlertDescription, CertificateError, InvalidMessage, NamedGroup, PeerIncompatible,
+    PeerMisbehaved,
 };
 
 use crate::certs::client_auth::ListError;
@@ -62,6 +63,12 @@ pub(crate) enum HandshakeError {
     /// Client and proxy have no version or cipher suite in common, or the client speaks no TLS.
     #[error("{}", tls_error(.0))]
     Tls(rustls::Error),
+    /// A client of TLS 1.2 has refused a certificate whose curve it had not offered.
+    #[error(
+        "the client sent the alert {alert:?}, and has not offered {curve:?}, the curve of the \
+         certificate: for such clients of TLS 1.2, the site needs a P-256 or RSA key"
+    )]
+    MissingCurve { curve: NamedGroup, alert: AlertDescription },
     /// The client violated the QUIC protocol.
     #[error("QUIC: {0}")]
     Quic(quinn_proto::TransportErrorCode),
@@ -169,6 +176,7 @@ impl HandshakeError {
             Self::NoSignature(_) => Category::NoSignature,
             Self::NoStack(_) => Category::NoStack,
             Self::Tls(error) => Category::from_rustls(error),
+            Self::MissingCurve { .. } => Category::NothingInCommon,
             Self::Quic(_) => Category::BrokenTls,
             Self::PlainHttp | Self::Postgres(_) => Category::NotTls,
             Self::OldVersion(_) => Category::Version,
@@ -191,6 +199,7 @@ impl From<&HandshakeError> for HandshakeResult {
             HandshakeError::NoSignature(_) => Self::NoSignature,
             HandshakeError::Tls(error) if is_invalid_sni(error) => Self::UnknownSite,
             HandshakeError::Tls(_)
+            | HandshakeError::MissingCurve { .. }
             | HandshakeError::Quic(_)
             | HandshakeError::HttpClient
             | HandshakeError::PlainHttp

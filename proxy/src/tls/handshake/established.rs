@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use rustls::crypto::SupportedKxGroup;
-use rustls::{CommonState, HandshakeKind, ServerConnection};
+use rustls::{CommonState, HandshakeKind, ProtocolVersion, ServerConnection};
 use tokio::io::AsyncWriteExt;
 use tokio_rustls::server::TlsStream;
 
@@ -54,6 +54,10 @@ pub(super) async fn establish(
             handshake_io.get_ref().acknowledge();
         }
     } else if connection.wants_read() && protocol(connection) == Protocol::Http1 {
+        let is_tls13 = connection.protocol_version() == Some(ProtocolVersion::TLSv1_3);
+        if is_tls13 && !handshake_io.has_withheld() {
+            handshake_io.get_ref().acknowledge();
+        }
         // Bytes that the socket does not accept now are sent before the next write.
         let _ = poll_fn(|cx| Poll::Ready(handshake_io.poll_release(cx))).await;
     }

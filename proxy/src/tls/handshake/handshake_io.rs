@@ -36,6 +36,8 @@ pub(crate) struct HandshakeIo<IO> {
     max_withheld: usize,
     /// Whether the ClientHello is still being read.
     is_reading_hello: bool,
+    /// Whether reads are pending, without waking the task.
+    is_paused: bool,
     /// The description of the alert that rustls wrote while the ClientHello was read.
     alert: Option<u8>,
 }
@@ -52,7 +54,7 @@ enum Phase {
 
 /// Maximum number of initial bytes that are recorded. A ClientHello takes about 2 KiB, and its
 /// ticket 15 KiB more if that contains a client's ML-DSA-87 chain.
-const MAX_RECORDED: usize = 32 * 1024;
+pub(super) const MAX_RECORDED: usize = 32 * 1024;
 
 /// The content type of encrypted TLS 1.3 records (RFC 8446, section 5.2). It does not occur in a
 /// TLS 1.2 handshake.
@@ -75,6 +77,7 @@ impl<IO> HandshakeIo<IO> {
             read_since_write: false,
             max_withheld: MAX_WITHHELD,
             is_reading_hello: true,
+            is_paused: false,
             alert: None,
         }
     }
@@ -82,6 +85,15 @@ impl<IO> HandshakeIo<IO> {
     /// Marks the ClientHello as read. From then on, writes reach the client.
     pub(super) fn finish_hello(&mut self) {
         self.is_reading_hello = false;
+    }
+
+    /// Lets rustls write without reading. The caller must poll again after it has resumed.
+    pub(super) fn pause_reading(&mut self) {
+        self.is_paused = true;
+    }
+
+    pub(super) fn resume_reading(&mut self) {
+        self.is_paused = false;
     }
 
     /// Takes the description of the alert that rustls wrote in response to an invalid ClientHello.
@@ -140,7 +152,7 @@ impl<IO> HandshakeIo<IO> {
             && self.buffer.len() + length <= self.max_withheld
     }
 
-    fn has_withheld(&self) -> bool {
+    pub(super) fn has_withheld(&self) -> bool {
         !self.buffer.is_empty() && matches!(self.phase, Phase::Handshake | Phase::Finished)
     }
 }
@@ -194,6 +206,9 @@ impl<IO: AsyncRead + Unpin> AsyncRead for HandshakeIo<IO> {
         if self.is_closed() {
             // This fails the handshake at its next poll, before any more work is done.
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        if self.is_paused {
+            return Poll::Pending;
         }
         let before = buf.filled().len();
         let read = Pin::new(&mut self.io).poll_read(cx, buf);

@@ -1,4 +1,4 @@
-//! Extracts the tickets (RFC 8446, section 4.2.11; RFC 5077) and the versions from a ClientHello.
+//! Extracts the tickets (RFC 8446, section 4.2.11; RFC 5077) from a ClientHello.
 //! Also reads the sessions in tickets. rustls exposes none of these.
 
 use rustls::pki_types::CertificateDer;
@@ -13,11 +13,6 @@ const MAX_TICKETS: usize = 8;
 /// bytes are malformed: then rustls refuses the client.
 pub(super) fn offered_tickets(records: &[u8]) -> Vec<Vec<u8>> {
     parse_tickets(&defragment(records)).unwrap_or_default()
-}
-
-/// Whether the ClientHello in these TLS records is well-formed and does not offer TLS 1.3.
-pub(super) fn lacks_tls13(records: &[u8]) -> bool {
-    Fields::parse(&defragment(records)).is_some_and(|hello| !hello.offers_tls13())
 }
 
 /// Whether a decrypted session belongs to this server name; rustls resumes no other. This relies on

@@ -21,12 +21,14 @@ use tokio::time::{Instant, timeout};
 
 use super::alert::{Refusal, UNRECOGNIZED_NAME};
 use super::{
-    HandshakeError, HandshakeInfo, HandshakeLimits, Handshaker, Origin, Selection, ja4,
-    server_name, signing_error, will_resume,
+    HandshakeError, HandshakeInfo, HandshakeLimits, Handshaker, Origin, Selection, client_left,
+    ja4, server_name, signing_error,
 };
 use crate::peers::client_identity::ClientIdentity;
 use crate::peers::connection::Handshake;
+use crate::peers::handshake_timer::HandshakeTimer;
 use crate::quic::{Attempt, Presence, Transport};
+use crate::signing::NoSlot;
 use crate::signing::in_progress::InProgress;
 use crate::sites::Site;
 use crate::tls::{Tls, TransportKind};
@@ -106,6 +108,13 @@ impl Handshaker {
         let mut step = Step::First(attempt);
         let mut admitted = None::<Admitted<'_>>;
         loop {
+            // This waits only after a HelloRetryRequest. If the queue is full, the signer refuses.
+            if let Some(Admitted { progress, .. }) = &admitted
+                && queue(progress, &presence, has_room, limits.timer).await
+                    == Err(NoSlot::ClientLeft)
+            {
+                return Err(client_left());
+            }
             let mut fiber =
                 Fiber::new(&self.stacks, async { step.run() }).map_err(HandshakeError::NoStack)?;
             let mut step_result = None;
@@ -129,8 +138,6 @@ impl Handshaker {
             let step_result = match (step_result, &admitted) {
                 (Some(step_result), _) => step_result,
                 (None, Some(Admitted { progress, .. })) => {
-                    // This waits only after a HelloRetryRequest.
-                    limits.timer.stopped_during(pin!(progress.acquire_slot())).await;
                     let step_result = progress.scope(fiber).await;
                     progress.release_slot();
                     step_result
@@ -191,23 +198,18 @@ impl Handshaker {
             let hello = (&hello, &records[..]);
             let selection =
                 Selection::new(hello, sni.as_deref(), tls, origin, TransportKind::Quic).await?;
-            let resumes = will_resume(&records, &selection.config, sni.as_deref());
-            loop {
-                let departure = presence.departure();
-                match self.admit(&selection, info, Arc::default(), resumes, limits, departure).await
-                {
-                    Ok(progress) => {
-                        let mut admitted = Admitted { site: selection.site, progress, ja4: None };
-                        if tls.sites.needs_ja4 {
-                            admitted.ja4 = ja4::fingerprint(&records, TransportKind::Quic);
-                        }
-                        return Ok((selection.config, admitted));
-                    }
-                    Err(HandshakeError::Disconnected(_))
-                        if has_room() && presence.has_returned().await => {}
-                    Err(error) => return Err((Refusal::Temporary, error)),
-                }
+            let site = selection.site;
+            let progress = self.begin(&selection, info, Arc::default(), &records, limits);
+            if !selection.needs_retry
+                && let Err(reason) = queue(&progress, presence, has_room, limits.timer).await
+            {
+                return Err((Refusal::Temporary, self.record_no_slot(&reason, site)));
             }
+            let mut admitted = Admitted { site, progress, ja4: None };
+            if tls.sites.needs_ja4 {
+                admitted.ja4 = ja4::fingerprint(&records, TransportKind::Quic);
+            }
+            Ok((selection.config, admitted))
         };
         let (response, outcome) = match choose.await {
             Ok((config, admitted)) => (Ok(config), Ok(admitted)),
@@ -217,6 +219,23 @@ impl Handshaker {
         let _ = reply.send(response);
         outcome
     }
+}
+
+/// Waits for a slot in the signing budget, if the handshake needs one. A client that seemed to have
+/// left joins the queue again.
+async fn queue(
+    progress: &InProgress,
+    presence: &Presence,
+    has_room: &dyn Fn() -> bool,
+    timer: &HandshakeTimer,
+) -> Result<(), NoSlot> {
+    while progress.needs_slot() {
+        match timer.stopped_during(pin!(progress.acquire_slot(presence.departure()))).await {
+            Err(NoSlot::ClientLeft) if has_room() && presence.has_returned().await => {}
+            outcome => return outcome,
+        }
+    }
+    Ok(())
 }
 
 /// Keeps a refused connection for its closing period (RFC 9000, section 10.2.1). A client sends its

@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock};
 use quinn_proto::crypto::{CryptoError, HmacKey};
 use sha2::{Digest, Sha256};
 
-use super::ring::Ring;
+use super::TicketKeys;
 
 /// Binds the tokens to this host. Other hosts have the same ticket keys, and an attacker could
 /// otherwise obtain a reset by sending one of them a copy of a packet (RFC 9000, section 21.11).
@@ -17,13 +17,13 @@ static HOST_CONTEXT: LazyLock<[u8; 32]> = LazyLock::new(|| {
 
 /// Derives the stateless reset tokens of QUIC connections.
 pub(super) struct ResetKey {
-    ring: Arc<Ring>,
+    keys: Arc<TicketKeys>,
     address: SocketAddr,
 }
 
 impl ResetKey {
-    pub(super) fn new(ring: Arc<Ring>, address: SocketAddr) -> Self {
-        Self { ring, address }
+    pub(super) fn new(keys: Arc<TicketKeys>, address: SocketAddr) -> Self {
+        Self { keys, address }
     }
 }
 
@@ -34,7 +34,7 @@ impl HmacKey for ResetKey {
             SocketAddr::V6(address) => *address.ip(),
         };
         let content = [&address.octets()[..], &self.address.port().to_be_bytes(), id].concat();
-        match self.ring.current() {
+        match self.keys.ring().current() {
             Some(key) => token.copy_from_slice(key.derive(&HOST_CONTEXT, &content).as_ref()),
             // A random token can't be guessed, though it can't be reproduced either.
             None => drop(aws_lc_rs::rand::fill(token)),

@@ -3,6 +3,7 @@
 use super::ring::{Origin, Ring};
 use super::ticketer::Ticketer;
 use super::*;
+use crate::sites::policy::TlsPolicy;
 
 const SESSION: &[u8] = b"a session's secrets";
 
@@ -17,6 +18,16 @@ fn shared_ring(periods: &[u64], now: u64) -> Ring {
 
 fn ticketer(context: u8) -> Ticketer {
     Ticketer::new(TicketKeys::new().unwrap(), [context; 32])
+}
+
+#[test]
+fn wiped_keys_never_return() {
+    let keys = TicketKeys::new().unwrap();
+    let ticketer = keys.ticketer_for([0; 32]);
+    let ticket = ticketer.encrypt(b"session").unwrap();
+    keys.wipe();
+    keys.drop_shared(period_now());
+    assert_eq!((ticketer.decrypt(&ticket), ticketer.encrypt(b"session")), (None, None));
 }
 
 #[test]
@@ -138,7 +149,7 @@ async fn local_key_is_used_without_shared_keys() {
     ] {
         let keys = TicketKeys::new().unwrap();
         assert_eq!(keys.fetch(&source, period_now()).await, is_complete);
-        let ticketer = keys.ticketer(&TlsPolicy::default());
+        let ticketer = keys.ticketer_for(TlsPolicy::default().ticket_context());
         let ticket = ticketer.encrypt(SESSION).unwrap();
         assert_eq!(ticketer.decrypt(&ticket).as_deref(), Some(SESSION));
     }

@@ -26,8 +26,13 @@ pub(crate) fn check_once(
     for upstream in config.upstreams.iter().filter(|it| it.health_check.is_some()) {
         let mut load = |_: &str, path: &Path| load_client_cert(path).ok_or(TrustError::NoKeys);
         // Unusable files are among the start errors.
-        let group =
-            ServerGroup::with_client_cert(upstream, Some(&mut load), &FileLoader::default(), None);
+        let group = ServerGroup::with_client_cert(
+            upstream,
+            &[],
+            Some(&mut load),
+            &FileLoader::default(),
+            None,
+        );
         let members = group.iter().flat_map(|group| &group.members);
         let wanted = members.map(|it| &it.server).filter(|it| is_wanted(upstream, &it.url));
         servers.extend(wanted.map(|it| (it.subject(upstream.name.as_str()), Arc::clone(it))));

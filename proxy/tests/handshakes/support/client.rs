@@ -8,7 +8,7 @@ use hsm_bench_clients::http3;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ClientSessionStore, Tls12ClientSessionValue, Tls13ClientSessionValue};
 use rustls::compress::CertDecompressor;
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs};
+use rustls::crypto::{CryptoProvider, SupportedKxGroup, WebPkiSupportedAlgorithms, aws_lc_rs};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use rustls::{
@@ -29,7 +29,7 @@ pub(crate) struct Client {
     suites: Vec<SupportedCipherSuite>,
     scheme_filter: &'static str,
     skips_verification: bool,
-    unsupported_key_share: bool,
+    groups: Vec<&'static dyn SupportedKxGroup>,
     client_certificate: Option<ClientCertificate>,
     early_data: bool,
     shares_tickets: bool,
@@ -63,7 +63,7 @@ impl Client {
             suites: aws_lc_rs::ALL_CIPHER_SUITES.to_vec(),
             scheme_filter: "",
             skips_verification: false,
-            unsupported_key_share: false,
+            groups: aws_lc_rs::DEFAULT_KX_GROUPS.to_vec(),
             client_certificate: None,
             early_data: false,
             shares_tickets: false,
@@ -115,8 +115,14 @@ impl Client {
     }
 
     /// Begins with a key share for a group that the proxy does not support.
-    pub(crate) fn with_unsupported_key_share(self) -> Self {
-        Self { unsupported_key_share: true, ..self }
+    pub(crate) fn with_unsupported_key_share(mut self) -> Self {
+        self.groups.insert(0, aws_lc_rs::kx_group::MLKEM768);
+        self
+    }
+
+    /// Offers only these groups.
+    pub(crate) fn groups(self, groups: &[&'static dyn SupportedKxGroup]) -> Self {
+        Self { groups: groups.to_vec(), ..self }
     }
 
     /// Accepts every certificate.
@@ -174,11 +180,9 @@ impl Client {
         self.config.get_or_init(|| {
             let mut provider = CryptoProvider {
                 cipher_suites: self.suites.clone(),
+                kx_groups: self.groups.clone(),
                 ..aws_lc_rs::default_provider()
             };
-            if self.unsupported_key_share {
-                provider.kx_groups.insert(0, aws_lc_rs::kx_group::MLKEM768);
-            }
             let verifies =
                 |scheme: &SignatureScheme| format!("{scheme:?}").contains(self.scheme_filter);
             let all = provider.signature_verification_algorithms;

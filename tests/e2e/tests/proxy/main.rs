@@ -56,6 +56,7 @@ mod upgrade;
 mod upgrade_in_container;
 mod upstream_failures;
 mod upstream_findings;
+mod upstream_groups;
 mod upstream_identity;
 mod uri_names;
 mod user_environment;

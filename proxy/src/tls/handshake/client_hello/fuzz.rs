@@ -6,7 +6,7 @@ use super::Fields;
 use crate::fuzz_target::Target;
 use crate::tls::TransportKind;
 use crate::tls::handshake::ja4::fingerprint;
-use crate::tls::handshake::offered_tickets::{lacks_tls13, offered_tickets};
+use crate::tls::handshake::offered_tickets::offered_tickets;
 
 /// The input is a handshake message. The size of a read is that of its records.
 pub const CLIENT_HELLO: Target = Target {
@@ -23,7 +23,10 @@ pub const CLIENT_HELLO: Target = Target {
 
 fn check(message: &[u8], size: usize) -> bool {
     let read = |records: &[u8]| {
-        (fingerprint(records, TransportKind::Tcp), offered_tickets(records), lacks_tls13(records))
+        let message = super::defragment(records);
+        let offer = Fields::parse(&message)
+            .map(|it| (it.offers_tls13(), it.has_key_share(rustls::NamedGroup::X25519)));
+        (fingerprint(records, TransportKind::Tcp), offered_tickets(records), offer)
     };
     let whole = records(message, message.len().max(1));
     let result = read(&whole);
@@ -32,7 +35,10 @@ fn check(message: &[u8], size: usize) -> bool {
     if let Some(fields) = Fields::parse(message)
         && fields.requested_anchors().is_some()
     {
-        assert!(!result.2, "trust anchors need TLS 1.3");
+        assert!(
+            result.2.is_some_and(|(offers_tls13, _)| offers_tls13),
+            "trust anchors need TLS 1.3"
+        );
     }
 
     let ja4 = result.0;
