@@ -294,7 +294,7 @@ pub(crate) struct NewConnection {
     pub(crate) settings: Rc<Settings>,
     pub(crate) source: Rc<dyn SettingsSource>,
     /// Starts a graceful shutdown: in-flight requests finish, and no new ones are accepted. This
-    /// takes at most `timeouts.drain`, or until the caller drops the future.
+    /// lasts until its time is over, or until the caller drops the future.
     pub(crate) shutdown: Shutdown,
     pub(crate) place: Rc<eviction::Place>,
 }
@@ -426,8 +426,9 @@ impl NewConnection {
             drop(client);
             let drained = async {
                 shutdown.requested_in_task().await;
-                let drain = source.current().forwarder.timeouts.drain;
-                tokio::time::sleep(drain).await;
+                let timeouts = Timeouts::clone(&source.current().forwarder.timeouts);
+                // Boxed, because a tunnel would otherwise reserve space for it all the time.
+                Box::pin(shutdown.expired(&timeouts)).await;
                 relay::Cause::Drain
             };
             // The future is boxed because few connections need it.

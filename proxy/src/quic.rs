@@ -19,7 +19,7 @@ mod unread;
 
 pub(crate) use delivery::Delivery;
 pub(crate) use listener::{Attempt, Batch, Listener, Settings, transport_settings};
-pub(crate) use port::{Port, SOCKET_BUFFER_SIZE};
+pub(crate) use port::{Port, SOCKET_BUFFER_SIZE, SOCKET_SETS};
 pub(crate) use presence::Presence;
 pub(crate) use streams::{Connection, RecvStream, SendStream, StreamError};
 pub(crate) use transport::Transport;

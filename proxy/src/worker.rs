@@ -26,7 +26,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet, LocalSet};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::admin::engine_status::{StatusCollector, StatusQueries, is_ready};
 use crate::admin::{self, Admin};
@@ -93,6 +93,8 @@ pub(crate) struct Shared {
     pub(crate) drain_rounds: DrainRounds,
     /// Each worker holds a receiver until its drain has ended.
     pub(crate) active_workers: watch::Sender<()>,
+    /// Has a receiver while a stop waits for the processes of earlier upgrades.
+    pub(crate) old_processes: watch::Sender<()>,
 }
 
 /// Signals that sockets are closed. Each socket's task holds a clone, and the receiver is
@@ -496,7 +498,12 @@ impl Worker {
                 }
             }
         }
-        drop(drain_guard);
+        // They end when this process exits, so their transfers count as its own.
+        let shared = Arc::clone(&self.shared);
+        spawn_local(async move {
+            shared.old_processes.closed().await;
+            drop(drain_guard);
+        });
         udp_listeners.iter().for_each(|(_, handle)| handle.request());
         let has_rounds = self.shared.drain_rounds.is_enabled();
         let mut kept = Vec::new();
@@ -514,14 +521,18 @@ impl Worker {
         reload_task.abort();
         eviction_task.abort();
         // Wait for the remaining connections.
-        let drain = self.serving().generation.timeouts.drain;
+        let timeouts = self.serving().generation.timeouts.clone();
         let has_finished = if has_rounds {
-            self.drain_in_rounds(&kept, all_closed, drain).await
+            self.drain_in_rounds(&kept, all_closed, timeouts.stop_limit()).await
         } else {
-            timeout(drain, all_closed.recv()).await.is_ok()
+            tokio::select! {
+                biased;
+                _ = all_closed.recv() => true,
+                () = shutdown.expired(&timeouts) => false,
+            }
         };
         if !has_finished && self.shared.log_throttles.drain.admit().is_some() {
-            tracing::warn!("closing connections that did not finish within timeouts.drain");
+            tracing::warn!("closing connections that did not finish during the drain");
         }
         Ok(())
     }

@@ -119,7 +119,9 @@ pub use template::Template;
 pub use template::{Part, Variable};
 pub use timeouts::Timeouts;
 pub(crate) use tls::default_kx_groups;
-pub use tls::{ClientAuth, KeyExchangeGroup, MinTls, TicketKeySource, TlsPreset, TlsSettings};
+pub use tls::{
+    ClientAuth, KeyExchangeGroup, MinTls, TicketKeySource, TlsPreset, TlsSettings, is_post_quantum,
+};
 pub use traces::{CollectorUrl, Share, TraceSettings};
 pub use upgrade::UpgradeProtocol;
 pub use upstream::{

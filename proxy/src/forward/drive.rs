@@ -48,6 +48,8 @@ pub(super) struct ConnectionTimeouts {
     stall: Duration,
     /// How long the connection may take to finish when the proxy drains.
     drain: Duration,
+    /// Whether that is configured, and so also applies after a handover.
+    is_drain_set: bool,
     /// Whether any byte received between requests starts the next request head. Not so in HTTP/2,
     /// where it may belong to a ping.
     any_byte_starts_head: bool,
@@ -115,7 +117,8 @@ impl ConnectionTimeouts {
             header: timeouts.header,
             idle: timeouts.idle,
             stall: timeouts.stall.max(timeouts.upstream_response) + GRACE_PERIOD,
-            drain: timeouts.drain,
+            drain: timeouts.stop_limit(),
+            is_drain_set: timeouts.drain.is_some(),
             any_byte_starts_head: protocol == Protocol::Http1,
         }
     }
@@ -298,7 +301,9 @@ where
             Event::Draining => {
                 drained = true;
                 let now = Instant::now();
-                drain_deadline = now.checked_add(limits.drain);
+                if limits.is_drain_set || shutdown.is_stopping() {
+                    drain_deadline = now.checked_add(limits.drain);
+                }
                 let mut next = limits.idle_end(client, now);
                 if protocol == Protocol::Http1 {
                     // A request may have arrived since the runtime last polled for I/O.

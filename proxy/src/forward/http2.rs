@@ -24,10 +24,12 @@ use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use h2::server::{Builder, Connection, Handshake};
 use tokio::io::AsyncWrite;
+use tokio::time::Instant;
 
 use super::activity::{Activity, PendingUpload};
 use super::drive::ServeError;
@@ -61,6 +63,10 @@ const MAX_PENDING_RESETS: usize = 32;
 /// reset").
 const MAX_ERROR_RESETS: usize = 128;
 
+/// How long a drain accepts streams after its first `GOAWAY`. h2 sends the final one only when the
+/// client answers a ping, and an old process must not serve it with outdated rules until then.
+const GOAWAY_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Returns the h2 settings for client connections.
 pub(super) fn builder(limits: &Limits) -> Builder {
     let mut builder = Builder::new();
@@ -83,6 +89,8 @@ pub(super) struct Http2 {
     io: SharedIo,
     state: State,
     closing: bool,
+    /// Set by a drain. See [`GOAWAY_TIMEOUT`].
+    refuses_streams_from: Option<Instant>,
     order: SendOrder,
     unsent: UnsentLimit,
 }
@@ -111,6 +119,7 @@ impl Http2 {
             io,
             state,
             closing: false,
+            refuses_streams_from: None,
             order: SendOrder::default(),
             unsent: UnsentLimit::default(),
         }
@@ -118,8 +127,11 @@ impl Http2 {
 
     /// Starts a graceful shutdown. The connection must be polled afterwards.
     pub(super) fn close(mut self: Pin<&mut Self>) {
-        let Self { client, state, closing, .. } = &mut *self;
+        let Self { client, state, closing, refuses_streams_from, .. } = &mut *self;
         *closing = true;
+        if client.activity.is_draining() {
+            refuses_streams_from.get_or_insert_with(|| Instant::now() + GOAWAY_TIMEOUT);
+        }
         if let State::Serving(serving) = state {
             go_away(&mut serving.connection, &client.activity);
         }
@@ -187,7 +199,11 @@ impl Http2 {
                     let receiver = self.io.receiver();
                     while let Poll::Ready(accepted) = connection.poll_accept(cx) {
                         let Some(accepted) = accepted else { return Poll::Ready(Ok(())) };
-                        let (request, reply) = accepted?;
+                        let (request, mut reply) = accepted?;
+                        if self.refuses_streams_from.is_some_and(|time| time <= Instant::now()) {
+                            reply.send_reset(h2::Reason::REFUSED_STREAM);
+                            continue;
+                        }
                         let (head, data) = exchange::split(request);
                         let body = (!data.is_end_stream()).then(|| {
                             let guard = PendingUpload::begin(&self.client.activity);

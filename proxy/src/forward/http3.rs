@@ -157,7 +157,7 @@ async fn accept(shared: &Rc<Shared>, closing: &Notify, drain: &Shutdown) -> Resu
     let mut ping = pin!(sleep(keep_alive));
     let mut pause = pin!(sleep(Duration::ZERO));
     let mut closed = pin!(closing.notified());
-    let reading_time = READING_TIME.min(shared.client.forwarder.timeouts.drain / 2);
+    let reading_time = READING_TIME.min(shared.client.forwarder.timeouts.stop_limit() / 2);
     // After a large response, only a drain closes before the client or the connection's timeouts.
     while phase != Phase::Done || shared.reading_deadline.get().is_some() {
         let next_phase = tokio::select! {
@@ -254,7 +254,7 @@ impl Shared {
         let now = Instant::now();
         // An eviction can choose another connection, but a drain must end in time.
         self.client.activity.extend_reading(now + time);
-        let deadline = now + time.min(self.client.forwarder.timeouts.drain / 2);
+        let deadline = now + time.min(self.client.forwarder.timeouts.stop_limit() / 2);
         self.reading_deadline.update(|earlier| earlier.max(Some(deadline)));
     }
 

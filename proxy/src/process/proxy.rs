@@ -210,6 +210,7 @@ impl ProxyBuilder {
             log_throttles: LogThrottles::new(),
             drain_rounds: DrainRounds::new(count),
             active_workers: watch::Sender::new(()),
+            old_processes: watch::Sender::new(()),
         });
         let addresses = listening.iter().map(|listening| listening.actual).collect();
         let parts = Parts {

@@ -10,6 +10,7 @@
 
 mod attempt;
 mod memfd;
+mod old_processes;
 pub(crate) mod pid1;
 mod predecessor;
 mod successor;
@@ -20,8 +21,9 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use listenfd::ListenFd;
 
 pub(crate) use attempt::Attempt;
+pub(crate) use old_processes::{OldProcesses, follow_successors};
 pub(crate) use predecessor::Predecessor;
-pub(crate) use successor::Program;
+pub(crate) use successor::{Handover, Program, Successor};
 
 use crate::certs::retained::RetainedChain;
 use crate::quic::Port;
@@ -36,6 +38,9 @@ const VERSION: &str = "2";
 /// Holds the previous process's PID, unless that is too old to send everything below.
 const UPGRADE_FILES_VAR: &str = "HSM_PROXY_UPGRADE_FILES";
 
+/// Holds the previous process's PID if that sends [`OLD_PROCESS`], which 0.8.0 does not.
+const UPGRADE_OLD_VAR: &str = "HSM_PROXY_UPGRADE_OLD";
+
 /// Sent by the old process with each listening socket. [`END`] terminates the list.
 const LISTENER: u8 = b'L';
 const END: u8 = b'E';
@@ -48,8 +53,11 @@ const CERTIFICATES: u8 = b'C';
 /// Sent next, with a file of the upstream servers' addresses and health.
 const SERVERS: u8 = b'S';
 
-/// Sent last, with a file of the old process's inventory of files.
+/// Sent next, with a file of the old process's inventory of files.
 const FILES: u8 = b'F';
+
+/// Sent last, with the socket to each of the [`OldProcesses`]. [`END`] terminates the list.
+const OLD_PROCESS: u8 = b'O';
 
 /// Sent by the new process once it accepts connections.
 const READY: u8 = b'R';
@@ -77,10 +85,16 @@ impl Inherited {
     pub(crate) fn from_environment() -> io::Result<Self> {
         if std::env::var_os(UPGRADE_VAR).is_some() {
             let parent = std::os::unix::process::parent_id().to_string();
-            if std::env::var(UPGRADE_FILES_VAR) != Ok(parent) {
+            if std::env::var(UPGRADE_FILES_VAR).as_ref() != Ok(&parent) {
                 return Err(io::Error::other("the running proxy is older than 0.7.0: restart it"));
             }
-            return Predecessor::receive_all();
+            let mut inherited = Predecessor::receive_all()?;
+            if std::env::var(UPGRADE_OLD_VAR) == Ok(parent)
+                && let Some(predecessor) = &mut inherited.predecessor
+            {
+                predecessor.receive_old_processes()?;
+            }
+            return Ok(inherited);
         }
         let mut descriptors = ListenFd::from_env();
         let mut listeners = Vec::new();

@@ -17,7 +17,7 @@ use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use super::ids;
 
 /// How many processes can have connections at a time: one that serves, and three that drain.
-const SOCKET_SETS: u8 = 4;
+pub(crate) const SOCKET_SETS: u8 = 4;
 
 /// The requested size of a socket's send and receive buffers. The kernel caps it at
 /// `net.core.wmem_max` and `rmem_max`.

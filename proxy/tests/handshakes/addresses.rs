@@ -23,7 +23,7 @@ fn text(tables: &str) -> String {
 fn start(tables: &str) -> TestProxy {
     let mut config = Config::parse(&text(tables)).unwrap();
     // The HTTP/3 client may exit before it has closed its connection.
-    config.timeouts.drain = Duration::from_millis(100);
+    config.timeouts.drain = Some(Duration::from_millis(100));
     TestProxy::start(config, Signing::Immediate)
 }
 

@@ -41,7 +41,7 @@ fn each_certificate_is_compressed_after_its_first_handshake() {
         config(&[&[A, "*.a.example", "www.a.example"], &[B, "*.b.example", "www.b.example"]]);
     config.proxy.http3 = true;
     // The HTTP/3 client may exit before it has closed its connection.
-    config.timeouts.drain = Duration::from_millis(100);
+    config.timeouts.drain = Some(Duration::from_millis(100));
     let proxy = TestProxy::start(config, Signing::Immediate);
     for decompressor in &DECOMPRESSORS {
         // Each client is new, so none resumes.

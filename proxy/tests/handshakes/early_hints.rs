@@ -30,7 +30,7 @@ fn proxy(to: &str, upstream: &str, site: &str) -> TestProxy {
     config.sites[0].cert = crate::support::config(&[&[A]]).sites.remove(0).cert;
     config.proxy.workers = 1;
     config.proxy.http3 = true;
-    config.timeouts.drain = Duration::ZERO;
+    config.timeouts.drain = Some(Duration::ZERO);
     TestProxy::start(config, Signing::Immediate)
 }
 

@@ -21,7 +21,7 @@ fn site(to: &str, lines: &str) -> Config {
     parsed.sites[0].cert = usual.sites.remove(0).cert;
     parsed.proxy = usual.proxy;
     parsed.proxy.http3 = true;
-    parsed.timeouts.drain = Duration::ZERO;
+    parsed.timeouts.drain = Some(Duration::ZERO);
     parsed
 }
 

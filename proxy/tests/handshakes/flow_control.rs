@@ -263,7 +263,7 @@ fn every_byte_arrives_and_paused_transfers_hold_up_no_request() {
         let scheme = if case.has_http2_upstream { "h2c" } else { "http" };
         let mut config = config(&[&[HOST]]);
         config.proxy.http3 = true;
-        config.timeouts.drain = Duration::from_millis(10);
+        config.timeouts.drain = Some(Duration::from_millis(10));
         config.sites[0].to =
             format!("{scheme}://{}", listener.local_addr().unwrap()).parse().unwrap();
         config.sites[0].buffer_responses = case.buffers_responses;

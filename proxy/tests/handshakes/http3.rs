@@ -25,7 +25,7 @@ fn config(sites: &[&[&str]]) -> Config {
     config.proxy.http3 = true;
     // Dropping the runtime kills the clients, possibly before they acknowledge their last response.
     // The proxy would wait for them until the drain timeout, so keep it short.
-    config.timeouts.drain = Duration::from_secs(2);
+    config.timeouts.drain = Some(Duration::from_secs(2));
     config
 }
 
@@ -188,6 +188,33 @@ fn pending_signatures_delay_no_other_handshake_or_request() {
         }
     });
     assert_eq!(proxy.signatures(), 40, "a client that repeats its packets costs no signature");
+}
+
+#[test]
+fn a_client_with_a_retry_leaves_the_queue_when_it_falls_silent() {
+    let mut config = config(&[&[SLOW]]);
+    config.limits.signatures_per_site = 1;
+    let proxy = TestProxy::start(config, Signing::WhenReleased { site: SLOW });
+    let first = proxy.connect_in_background(SLOW);
+    proxy.wait_for_signatures(1);
+    let connect = || {
+        let client = Client::new(&proxy).with_unsupported_key_share().over_quic();
+        tokio::spawn(async move { client.connect(SLOW).await?.get("/").await })
+    };
+    // The end of its runtime silences this client.
+    with_clients(async {
+        connect();
+        proxy.wait_for_metric("hsm_proxy_signing_queue 1\n");
+    });
+    proxy.wait_for_metric("hsm_proxy_signing_queue 0\n");
+    with_clients(async {
+        let patient = connect();
+        proxy.wait_for_metric("hsm_proxy_signing_queue 1\n");
+        proxy.release();
+        patient.await.unwrap().unwrap();
+    });
+    first.join().unwrap().unwrap();
+    assert_eq!(proxy.signatures(), 2);
 }
 
 #[test]

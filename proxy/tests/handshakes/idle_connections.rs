@@ -21,7 +21,7 @@ fn start(connections: usize, workers: usize, busy: Option<&Upstream>) -> TestPro
     config.proxy.http3 = true;
     config.limits.connections = connections;
     config.timeouts.idle = Duration::from_secs(3600);
-    config.timeouts.drain = Duration::from_secs(1);
+    config.timeouts.drain = Some(Duration::from_secs(1));
     if let Some(upstream) = busy {
         config.sites[1].to = upstream.url().parse().unwrap();
     }

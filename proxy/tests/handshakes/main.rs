@@ -287,7 +287,7 @@ fn the_limit_of_connections_makes_others_wait() {
 #[test]
 fn drain_respects_its_timeout() {
     let mut config = config(&[&["slow.example"], &["a.example"]]);
-    config.timeouts.drain = Duration::from_millis(300);
+    config.timeouts.drain = Some(Duration::from_millis(300));
     let mut proxy = TestProxy::start(config, Signing::WhenReleased { site: "slow.example" });
     let stuck = proxy.connect_in_background("slow.example");
     proxy.wait_for_signatures(1);

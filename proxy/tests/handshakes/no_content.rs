@@ -10,7 +10,7 @@ const A: &str = "a.example";
 fn proxy(upstream: &ScriptedUpstream) -> TestProxy {
     let mut config = config(&[&[A]]);
     config.proxy.http3 = true;
-    config.timeouts.drain = std::time::Duration::ZERO;
+    config.timeouts.drain = Some(std::time::Duration::ZERO);
     config.sites[0].to = upstream.to.clone();
     TestProxy::start(config, Signing::Immediate)
 }

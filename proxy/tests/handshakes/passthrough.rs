@@ -162,7 +162,7 @@ fn requests_for_a_passthrough_name_get_421() {
 fn passthrough_connection_is_closed_after_the_drain() {
     let (listener, address) = bind_listener();
     let mut config = passthrough_config(address, None);
-    config.timeouts.drain = Duration::from_millis(100);
+    config.timeouts.drain = Some(Duration::from_millis(100));
     let proxy = TestProxy::start(config, Signing::Immediate);
     let mut client = Client::new(&proxy).hello(LEGACY);
     let (mut server, _) = listener.accept().unwrap();

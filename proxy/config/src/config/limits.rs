@@ -122,10 +122,10 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
         Some(own) if share_with.iter().any(|other| other.is_ipv4() != own.is_ipv4()) => {
             ("share-with", "limits.share-with and share-listen must be all IPv4, or all IPv6")
         }
-        Some(_) if config.tls.ticket_keys != TicketKeySource::Engines => (
+        Some(_) if config.tls.ticket_keys == TicketKeySource::Process => (
             "share-listen",
-            "limits.share-listen needs tls.ticket-keys = \"engines\": that key protects the \
-             messages",
+            "limits.share-listen needs tls.ticket-keys = \"engines\" or \"off\": the engines' key \
+             protects the messages",
         ),
         Some(_) => return Ok(()),
     };

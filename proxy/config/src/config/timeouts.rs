@@ -44,10 +44,18 @@ pub struct Timeouts {
     #[serde(with = "units::duration")]
     #[schemars(with = "units::Duration")]
     pub upstream_idle: Duration,
-    /// Time that open connections get to finish after SIGTERM.
-    #[serde(with = "units::duration")]
-    #[schemars(with = "units::Duration")]
-    pub drain: Duration,
+    /// Time that open connections get to finish after SIGTERM or an upgrade. By default, it is 30
+    /// seconds after SIGTERM, and unlimited after an upgrade.
+    #[serde(with = "units::optional_duration")]
+    #[schemars(with = "Option<units::Duration>")]
+    pub drain: Option<Duration>,
+}
+
+impl Timeouts {
+    /// Returns the time that open connections get to finish after SIGTERM.
+    pub fn stop_limit(&self) -> Duration {
+        self.drain.unwrap_or(Duration::from_secs(30))
+    }
 }
 
 impl Default for Timeouts {
@@ -61,7 +69,7 @@ impl Default for Timeouts {
             upstream_connect: Duration::from_secs(5),
             upstream_response: Duration::from_secs(60),
             upstream_idle: Duration::from_secs(30),
-            drain: Duration::from_secs(30),
+            drain: None,
         }
     }
 }

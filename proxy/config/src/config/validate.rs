@@ -55,7 +55,7 @@ fn cnsa2(config: &Config) -> Result<(), Violation> {
         let reason = if site.min_tls == Some(super::MinTls::Tls12) {
             "tls.preset = \"cnsa2\" has no TLS 1.2: remove min-tls"
         } else if config.may_order(site)
-            && config.acme.key_type != Some(super::AcmeKeyAlgorithm::MlDsa87)
+            && site.acme.apply(&config.acme).key_type != Some(super::AcmeKeyAlgorithm::MlDsa87)
         {
             "tls.preset = \"cnsa2\" needs acme.key-type = \"ml-dsa-87\", and a CA that supports it"
         } else {

@@ -123,7 +123,7 @@ pub(super) fn process(
     };
     replace_path("pid-file", &mut config.proxy.pid_file, state.run_dir().join("proxy.pid"));
     replace_path("buffer-dir", &mut config.limits.buffer_dir, state.run_dir());
-    config.timeouts.drain = config.timeouts.drain.min(DRAIN_TIMEOUT);
+    config.timeouts.drain = Some(config.timeouts.stop_limit().min(DRAIN_TIMEOUT));
     // Each client may need an upstream connection too.
     let descriptors = Resources::current().descriptors;
     let affordable = (descriptors.saturating_sub(RESERVED_FILES.into()) / 2).max(descriptors / 4);

@@ -140,8 +140,8 @@ async fn send_request(fixture: &TestUpstream) -> String {
         Ok(Arc::new(CertifiedKey::new(chain.certificates().to_vec(), key)))
     };
     let files = FileLoader::default();
-    let group =
-        ServerGroup::with_client_cert(&settings, Some(&mut client_cert), &files, None).unwrap();
+    let group = ServerGroup::with_client_cert(&settings, &[], Some(&mut client_cert), &files, None)
+        .unwrap();
     let proxy = Proxy::to_group(group, &Timeouts::default(), &Limits::default());
     proxy.raw("GET / HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n\r\n".to_owned()).await
 }

@@ -146,7 +146,7 @@ fn a_response_without_end_is_cut_off_after_the_drain() {
             while stream.write_all(b"more").await.is_ok() {}
         })
         .await;
-        let timeouts = Timeouts { drain: Duration::from_millis(100), ..Timeouts::default() };
+        let timeouts = Timeouts { drain: Some(Duration::from_millis(100)), ..Timeouts::default() };
         let proxy = Proxy::with(upstream, &timeouts);
         let (mut client, task) = proxy.connect(Protocol::Http1);
         client.write_all(GET.as_bytes()).await.unwrap();
@@ -155,7 +155,7 @@ fn a_response_without_end_is_cut_off_after_the_drain() {
         proxy.shutdown_handle.request();
         while client.read(&mut [0; 4096]).await.is_ok_and(|count| count > 0) {}
         task.await.unwrap();
-        assert!(start.elapsed() >= timeouts.drain);
+        assert!(start.elapsed() >= timeouts.stop_limit());
     });
 }
 

@@ -141,7 +141,7 @@ fn a_tunnel_without_traffic_is_closed() {
 fn a_tunnel_of_a_retired_generation_is_closed_after_the_drain() {
     on_worker(async {
         let (upstream, _) = echo_upstream().await;
-        let timeouts = Timeouts { drain: Duration::from_millis(100), ..Timeouts::default() };
+        let timeouts = Timeouts { drain: Some(Duration::from_millis(100)), ..Timeouts::default() };
         let proxy = Proxy::with(upstream, &timeouts);
         let (mut client, task) = proxy.connect(Protocol::Http1);
         client.write_all(UPGRADE.as_bytes()).await.unwrap();
@@ -154,7 +154,7 @@ fn a_tunnel_of_a_retired_generation_is_closed_after_the_drain() {
             && client.read(&mut [0; 10]).await.is_ok_and(|n| n > 0)
         {}
         task.await.unwrap();
-        assert!(start.elapsed() >= timeouts.drain);
+        assert!(start.elapsed() >= timeouts.stop_limit());
     });
 }
 

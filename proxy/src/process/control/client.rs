@@ -243,7 +243,7 @@ impl Credentials {
         });
         let certified_key =
             certified_key.map_err(|source| ControlError::Key { path: self.key.clone(), source })?;
-        Ok(verifier.client_config(Some(Arc::new(certified_key))).map_err(TrustError::Tls)?)
+        Ok(verifier.client_config(Some(Arc::new(certified_key)), &[]).map_err(TrustError::Tls)?)
     }
 }
 

@@ -20,12 +20,15 @@ use super::signals::Signals;
 use super::{Proxy, RunError};
 use crate::acme;
 use crate::generation::Generation;
+use crate::peers::handshake_timer::GRACE_PERIOD;
 use crate::process;
 use crate::process::certificate_watch::CertificateWatch;
 use crate::process::control::Store;
 use crate::process::notify::{has_descriptor_store, notify, store_listeners, watchdog_interval};
 use crate::process::reload::{self, Reloader};
-use crate::process::upgrade::{Attempt, Predecessor, Program, pid1};
+use crate::process::upgrade::{
+    Attempt, Handover, OldProcesses, Predecessor, Program, Successor, follow_successors, pid1,
+};
 use crate::shutdown::{Shutdown, ShutdownHandle};
 use crate::worker::{self, Shared};
 
@@ -147,9 +150,10 @@ struct Background {
     /// Reopens the access log, orders certificates, shares limits, follows the controller and
     /// reloads.
     maintenance: Pin<Box<dyn Future<Output = Infallible>>>,
-    /// Resolves to the PID of the process that has taken over.
-    successor: Pin<Box<dyn Future<Output = u32>>>,
+    /// Resolves to the process that has taken over.
+    successor: Pin<Box<dyn Future<Output = Successor>>>,
     attempt: Arc<Attempt>,
+    old_processes: Arc<OldProcesses>,
     store: Option<Arc<Store>>,
 }
 
@@ -177,12 +181,13 @@ impl Background {
         };
         let maintenance = async move { tokio::join!(reopening, certificates, limits, following).0 };
         let attempt = Arc::new(Attempt::default());
+        let old_processes = Arc::<OldProcesses>::default();
         let Some(watched) = proxy.watched.take() else {
             // Without a configuration file there is nothing to reload, so SIGHUP and SIGUSR2 keep
             // their default action and terminate the process.
             let maintenance = Box::pin(maintenance);
             let successor = Box::pin(std::future::pending());
-            return Ok(Self { maintenance, successor, attempt, store });
+            return Ok(Self { maintenance, successor, attempt, old_processes, store });
         };
         let uses_signals = watched.uses_signals();
         let hangup = uses_signals.then(|| signal(SignalKind::hangup())).transpose()?;
@@ -190,7 +195,7 @@ impl Background {
         let maintenance = Box::pin(async move { tokio::join!(maintenance, reloads).0 });
         if !uses_signals {
             let successor = Box::pin(std::future::pending());
-            return Ok(Self { maintenance, successor, attempt, store });
+            return Ok(Self { maintenance, successor, attempt, old_processes, store });
         }
         let program = Program::current()?;
         let upgrade_signal = signal(SignalKind::user_defined2())?;
@@ -200,8 +205,9 @@ impl Background {
             store.clone(),
             upgrade_signal,
             Arc::clone(&attempt),
+            Arc::clone(&old_processes),
         );
-        Ok(Self { maintenance, successor: Box::pin(successor), attempt, store })
+        Ok(Self { maintenance, successor: Box::pin(successor), attempt, old_processes, store })
     }
 }
 
@@ -225,12 +231,13 @@ impl MainThread {
         background: Background,
     ) -> Result<(), RunError> {
         let Running { workers, listeners, mut exited } = running;
+        let Background { maintenance, successor, attempt, old_processes, store } = background;
         if let Some(predecessor) = predecessor {
             let listen = || self.reloader.listen(listeners);
             let result = tokio::select! {
                 biased;
                 _ = exited.recv() => Err(RunError::TakeOver("a worker has exited".to_owned())),
-                result = take_over(predecessor, &self.shared, &workers, listen) => result,
+                result = take_over(predecessor, &old_processes, &self.shared, &workers, listen) => result,
                 () = self.signals.next() => {
                     Err(RunError::TakeOver("received a termination signal".to_owned()))
                 }
@@ -241,7 +248,6 @@ impl MainThread {
                 return workers.join().and(Err(error));
             }
         }
-        let Background { maintenance, successor, attempt, store } = background;
         let mut successors = None;
         let mut restart = Ok(());
         let has_password_file = self.reloader.configuration().hsm.password_file.is_some();
@@ -259,8 +265,14 @@ impl MainThread {
                 tracing::info!("draining");
                 notify("STOPPING=1");
                 attempt.cancel();
+                let waiting = self.shared.old_processes.subscribe();
+                tokio::spawn(async move {
+                    old_processes.stop().await;
+                    drop(waiting);
+                });
                 self.keep_listening().await;
-                self.drain(&mut exited, &workers).await;
+                self.handle.request();
+                wait_for_workers(&mut exited, &mut self.signals, &workers).await;
                 if let Some(Err(error)) = store.map(|store| store.sync(&self.reloader)) {
                     tracing::warn!(%error, "can't store the controller's documents");
                 }
@@ -302,7 +314,7 @@ impl MainThread {
     /// successors, and the returned task resolves to their exit code.
     async fn drain_after_upgrade(
         &mut self,
-        successor: u32,
+        Successor { pid: successor, socket }: Successor,
         exited: &mut mpsc::UnboundedReceiver<()>,
         workers: &Workers,
     ) -> Option<JoinHandle<io::Result<i32>>> {
@@ -312,29 +324,51 @@ impl MainThread {
             // Readiness probes must reach the new process.
             self.reloader.close(admin);
         }
-        if !pid1::is_pid1() {
-            self.drain(exited, workers).await;
-            return None;
-        }
-        let successors = tokio::spawn(pid1::supervise_successors());
-        self.handle.request();
-        drained(exited).await;
-        Some(successors)
-    }
-
-    /// Drains and waits for the workers. A second signal exits immediately.
-    async fn drain(&mut self, exited: &mut mpsc::UnboundedReceiver<()>, workers: &Workers) {
-        self.handle.request();
-        tokio::select! {
-            () = drained(exited) => {}
-            () = self.signals.next() => {
-                tracing::warn!("received a second signal: closing all connections");
-                if let Some(file) = &workers.pid_file {
-                    file.remove();
+        self.handle.hand_over();
+        let tickets = Arc::clone(&self.shared.tickets);
+        tokio::spawn(async move {
+            // By then, the handshakes that may need them have ended.
+            sleep(GRACE_PERIOD).await;
+            tickets.wipe();
+        });
+        let successors = pid1::is_pid1().then(|| tokio::spawn(pid1::supervise_successors()));
+        let following = async {
+            follow_successors(socket, &self.handle).await;
+            std::future::pending::<()>().await;
+        };
+        let draining = async {
+            tokio::select! {
+                () = drained(exited) => {}
+                // The signals of PID 1 are meant for the successors.
+                () = self.signals.next(), if successors.is_none() => {
+                    self.handle.request();
+                    wait_for_workers(exited, &mut self.signals, workers).await;
                 }
-                keycore_service::log::flush();
-                std::process::exit(130);
             }
+        };
+        tokio::select! {
+            () = following => {}
+            () = draining => {}
+        }
+        successors
+    }
+}
+
+/// Waits until the workers have drained. A further signal exits immediately.
+async fn wait_for_workers(
+    exited: &mut mpsc::UnboundedReceiver<()>,
+    signals: &mut Signals,
+    workers: &Workers,
+) {
+    tokio::select! {
+        () = drained(exited) => {}
+        () = signals.next() => {
+            tracing::warn!("received a second signal: closing all connections");
+            if let Some(file) = &workers.pid_file {
+                file.remove();
+            }
+            keycore_service::log::flush();
+            std::process::exit(130);
         }
     }
 }
@@ -371,6 +405,7 @@ async fn password_restored(shared: Arc<Shared>) -> PathBuf {
 /// Waits until all workers can sign, starts accepting connections, and notifies `predecessor`.
 async fn take_over(
     predecessor: Predecessor,
+    old_processes: &OldProcesses,
     shared: &Shared,
     workers: &Workers,
     listen: impl FnOnce(),
@@ -391,7 +426,7 @@ async fn take_over(
         file.write().map_err(|error| failed(&error))?;
     }
     listen();
-    predecessor.ready().map_err(|error| failed(&error))?;
+    predecessor.ready(old_processes).map_err(|error| failed(&error))?;
     tracing::info!("taken over");
     Ok(())
 }
@@ -413,7 +448,7 @@ async fn reopen_log(
     }
 }
 
-/// Starts a new process on each SIGUSR2 until one takes over, and returns its PID. A failed attempt
+/// Starts a new process on each SIGUSR2 until one takes over, and returns it. A failed attempt
 /// leaves this process serving.
 async fn hand_over(
     program: Program,
@@ -421,7 +456,8 @@ async fn hand_over(
     store: Option<Arc<Store>>,
     mut upgrade_signal: Signal,
     attempt: Arc<Attempt>,
-) -> u32 {
+    old_processes: Arc<OldProcesses>,
+) -> Successor {
     let fail = |reason: String| reloader.resources().metrics.reloads.upgrade_failed(reason);
     loop {
         upgrade_signal.recv().await;
@@ -443,19 +479,19 @@ async fn hand_over(
         };
         let program = program.clone();
         let attempt = Arc::clone(&attempt);
+        let old_processes = Arc::clone(&old_processes);
         let retained_certificates = reloader.generation().retained_certificates();
         let proxy = reloader.clone();
         let upgrade = move || {
-            let ports = proxy.ports();
-            let servers = proxy.generation().upstreams.save();
-            let result = program.spawn_successor(
-                &sockets,
-                &ports,
-                &retained_certificates,
-                &servers,
-                &proxy.inventory(),
-                &attempt,
-            );
+            let handover = Handover {
+                listeners: &sockets,
+                ports: &proxy.ports(),
+                certificates: &retained_certificates,
+                servers: &proxy.generation().upstreams.save(),
+                inventory: &proxy.inventory(),
+                old_processes: &old_processes,
+            };
+            let result = program.spawn_successor(&handover, &attempt);
             // The new process may have steered HTTP/3 clients to itself before it failed.
             result.inspect_err(|_| proxy.steer())
         };

@@ -22,7 +22,8 @@ pub(crate) fn is_pid1() -> bool {
     id() == 1
 }
 
-/// Forwards signals to the successors and reaps them, then returns the exit code of the last one.
+/// Forwards signals to the successors and reaps them, then returns the last exit code that is not
+/// 0. An old process may exit after the serving one.
 ///
 /// # Errors
 ///
@@ -43,7 +44,7 @@ pub(crate) async fn supervise_successors() -> io::Result<i32> {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some((_, status))) => {
                     let by_signal = status.terminating_signal().map(|signal| 128 + signal);
-                    code = status.exit_status().or(by_signal).unwrap_or(code);
+                    code = status.exit_status().or(by_signal).filter(|&it| it != 0).unwrap_or(code);
                 }
                 Ok(None) => break,
                 Err(_) => return Ok(code),
@@ -53,19 +54,32 @@ pub(crate) async fn supervise_successors() -> io::Result<i32> {
     }
 }
 
-/// Sends `sent` to all children whenever `received` fires.
+/// Sends `sent` to all successors whenever `received` fires. Old processes ignore all but a stop.
 async fn forward(mut received: unix::Signal, sent: Signal) {
     while received.recv().await.is_some() {
-        for child in children() {
-            // The child may have just exited.
-            let _ = kill_process(child, sent);
+        for successor in successors() {
+            // It may have just exited.
+            let _ = kill_process(successor, sent);
         }
     }
 }
 
-/// Returns this process's children, including adopted orphans.
-fn children() -> Vec<Pid> {
-    let threads = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
+/// Returns this process's children, including adopted orphans, and the proxies below them. The
+/// serving process is the child of an old one for as long as that drains.
+fn successors() -> Vec<Pid> {
+    let name = |pid: Pid| std::fs::read(format!("/proc/{}/comm", pid.as_raw_nonzero())).ok();
+    let mut all = children(Pid::INIT);
+    let mut next = 0;
+    while let Some(&parent) = all.get(next) {
+        all.extend(children(parent).into_iter().filter(|&child| name(child) == name(Pid::INIT)));
+        next += 1;
+    }
+    all
+}
+
+fn children(parent: Pid) -> Vec<Pid> {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", parent.as_raw_nonzero()));
+    let threads = threads.into_iter().flatten().flatten();
     let lists =
         threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
     let pids = lists.flat_map(|list| {

@@ -3,11 +3,14 @@
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::net::{TcpListener, UdpSocket};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
 
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 
-use super::{CERTIFICATES, END, FILES, Inherited, LISTENER, READY, SERVERS, memfd};
+use super::{
+    CERTIFICATES, END, FILES, Inherited, LISTENER, OLD_PROCESS, OldProcesses, READY, SERVERS, memfd,
+};
 use crate::generation::Inventory;
 use crate::upstream::SavedServers;
 
@@ -15,6 +18,8 @@ use crate::upstream::SavedServers;
 pub(crate) struct Predecessor {
     /// The state of its files.
     pub(crate) inventory: Inventory,
+    /// The sockets to its own predecessors, from the oldest.
+    older: Vec<UnixStream>,
 }
 
 impl Predecessor {
@@ -41,13 +46,26 @@ impl Predecessor {
             tracing::warn!(%error, "can't read the health of the upstreams: all start as up");
             SavedServers::default()
         });
-        let predecessor = Some(Self { inventory: memfd::read(receive_file(FILES)?)? });
+        let predecessor =
+            Some(Self { inventory: memfd::read(receive_file(FILES)?)?, older: Vec::new() });
         Ok(Inherited { listeners, udp, retained, servers, predecessor })
     }
 
-    /// Notifies the previous process that this one is accepting connections.
-    pub(crate) fn ready(self) -> io::Result<()> {
+    pub(super) fn receive_old_processes(&mut self) -> io::Result<()> {
+        loop {
+            match receive()? {
+                (OLD_PROCESS, Some(socket)) => self.older.push(socket.into()),
+                (END, None) => return Ok(()),
+                _ => return Err(io::ErrorKind::InvalidData.into()),
+            }
+        }
+    }
+
+    /// Notifies the previous process that this one is accepting connections, and adds it to `old`.
+    pub(crate) fn ready(mut self, old: &OldProcesses) -> io::Result<()> {
+        self.older.push(io::stdin().as_fd().try_clone_to_owned()?.into());
         rustix::io::write(io::stdin(), &[READY])?;
+        old.adopt(self.older);
         Ok(())
     }
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use tokio::net::TcpListener;
 
 use crate::certs::retained::RetainedChain;
 use crate::generation::Inventory;
@@ -19,8 +20,8 @@ use crate::quic::Port;
 use crate::upstream::SavedServers;
 
 use super::{
-    Attempt, CERTIFICATES, END, FILES, LISTENER, READY, SERVERS, UPGRADE_FILES_VAR, UPGRADE_VAR,
-    VERSION, memfd,
+    Attempt, CERTIFICATES, END, FILES, LISTENER, OLD_PROCESS, OldProcesses, READY, SERVERS,
+    UPGRADE_FILES_VAR, UPGRADE_OLD_VAR, UPGRADE_VAR, VERSION, memfd,
 };
 
 /// Timeout for the new process to become ready. It is longer than that process's own timeout for
@@ -32,6 +33,22 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct Program {
     path: PathBuf,
     arguments: Vec<OsString>,
+}
+
+/// Everything that the new process gets.
+pub(crate) struct Handover<'a> {
+    pub(crate) listeners: &'a [Arc<TcpListener>],
+    pub(crate) ports: &'a [Arc<Port>],
+    pub(crate) certificates: &'a [RetainedChain],
+    pub(crate) servers: &'a SavedServers,
+    pub(crate) inventory: &'a Inventory,
+    pub(crate) old_processes: &'a OldProcesses,
+}
+
+/// The process that has taken over.
+pub(crate) struct Successor {
+    pub(crate) pid: u32,
+    pub(crate) socket: UnixStream,
 }
 
 /// The reason why an upgrade failed.
@@ -57,34 +74,30 @@ impl Program {
         })
     }
 
-    /// Starts the new process and sends it the sockets, the certificates and the state of the
-    /// upstream servers and files. Blocks until it accepts connections, and returns its PID.
+    /// Starts the new process, and blocks until it accepts connections.
     ///
     /// # Errors
     ///
     /// Returns an [`UpgradeError`], after killing and reaping the new process.
     pub(crate) fn spawn_successor(
         &self,
-        listeners: &[impl AsFd],
-        ports: &[Arc<Port>],
-        certificates: &[RetainedChain],
-        servers: &SavedServers,
-        inventory: &Inventory,
+        handover: &Handover<'_>,
         attempt: &Attempt,
-    ) -> Result<u32, UpgradeError> {
+    ) -> Result<Successor, UpgradeError> {
         let failed = |source| UpgradeError::Start { path: self.path.clone(), source };
         let (mut ours, theirs) = UnixStream::pair().map_err(failed)?;
         let mut child = Command::new(&self.path)
             .args(&self.arguments)
             .env(UPGRADE_VAR, VERSION)
             .env(UPGRADE_FILES_VAR, std::process::id().to_string())
+            .env(UPGRADE_OLD_VAR, std::process::id().to_string())
             // Let the new process ping the watchdog.
             .env_remove(WATCHDOG_PID)
             .stdin(OwnedFd::from(theirs))
             .spawn()
             .map_err(failed)?;
         let ready = if attempt.started(&child) {
-            send_all(&ours, listeners, ports, certificates, servers, inventory)
+            send_all(&ours, handover)
                 .map_err(UpgradeError::Sockets)
                 .and_then(|()| await_ready(&mut ours, &mut child, attempt))
         } else {
@@ -96,18 +109,12 @@ impl Program {
             let _ = child.kill();
             let _ = child.wait();
         }
-        ready.map(|()| child.id())
+        ready.map(|()| Successor { pid: child.id(), socket: ours })
     }
 }
 
-fn send_all(
-    socket: &UnixStream,
-    listeners: &[impl AsFd],
-    ports: &[Arc<Port>],
-    certificates: &[RetainedChain],
-    servers: &SavedServers,
-    inventory: &Inventory,
-) -> io::Result<()> {
+fn send_all(socket: &UnixStream, handover: &Handover<'_>) -> io::Result<()> {
+    let Handover { listeners, ports, certificates, servers, inventory, old_processes } = *handover;
     socket.set_write_timeout(Some(HANDOVER_TIMEOUT))?;
     for listener in listeners {
         send(socket, LISTENER, listener.as_fd())?;
@@ -119,7 +126,12 @@ fn send_all(
     }
     rustix::net::send(socket, &[END], SendFlags::NOSIGNAL)?;
     send(socket, SERVERS, memfd::write(servers)?.as_fd())?;
-    send(socket, FILES, memfd::write(inventory)?.as_fd())
+    send(socket, FILES, memfd::write(inventory)?.as_fd())?;
+    for old in old_processes.sockets()? {
+        send(socket, OLD_PROCESS, old.as_fd())?;
+    }
+    rustix::net::send(socket, &[END], SendFlags::NOSIGNAL)?;
+    Ok(())
 }
 
 /// Sends one byte together with a file descriptor.

@@ -88,7 +88,7 @@ fn a_drain_closes_an_idle_connection_after_a_large_response() {
     let response = format!("HTTP/1.1 200 OK\r\nContent-Length: 300000\r\n\r\n{body}");
     // Both are longer than the test's own timeout.
     let (_upstream, proxy) = start(Behavior::Unread(response.leak()), |config| {
-        config.timeouts.drain = Duration::from_secs(90);
+        config.timeouts.drain = Some(Duration::from_secs(90));
         config.timeouts.idle = Duration::from_secs(90);
     });
     with_clients(async {

@@ -21,7 +21,7 @@ fn config() -> Config {
     config.proxy.workers = 1;
     config.timeouts.header = Duration::from_secs(600);
     config.timeouts.idle = Duration::from_secs(600);
-    config.timeouts.drain = Duration::ZERO;
+    config.timeouts.drain = Some(Duration::ZERO);
     config
 }
 

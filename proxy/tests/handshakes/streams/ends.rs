@@ -153,7 +153,7 @@ fn a_drain_lasts_as_long_as_the_latest_configuration_says() {
     let (proxy, server) = proxy("[timeouts]\ndrain = '0s'");
     let (mut connection, mut accepted) = server.connect(&client(&proxy, 1), A);
     let mut config = proxy.config();
-    config.timeouts.drain = TEST_TIMEOUT;
+    config.timeouts.drain = Some(TEST_TIMEOUT);
     proxy.reload(&config).unwrap();
     proxy.request_stop();
     while TcpStream::connect(proxy.address()).is_ok() {

@@ -1,6 +1,7 @@
 //! A new process replaces the proxy, and clients don't notice.
 
-use std::net::{TcpListener, TcpStream};
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::process::Command;
 use std::time::Duration;
@@ -49,6 +50,89 @@ fn another_process_takes_over_under_load_and_one_that_fails_does_not() {
     assert_eq!(proxy.next_message(), "STOPPING=1");
     third.await_exit();
     assert!(TcpStream::connect(proxy.address).is_err(), "the port must be closed");
+}
+
+/// A download and an upload through one process, both stopped halfway.
+struct Transfers {
+    download: TcpStream,
+    upload: TcpStream,
+}
+
+impl Transfers {
+    /// More than the sockets buffer.
+    const DOWNLOAD: u64 = 64 << 20;
+
+    fn start(address: SocketAddr, upstream: &Upstream) -> Self {
+        let requests = upstream.requests();
+        let [download, upload] = [
+            format!("GET /bytes/{} HTTP/1.1\r\nHost: a\r\n\r\n", Self::DOWNLOAD),
+            "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n1".to_owned(),
+        ]
+        .map(|request| {
+            let mut stream = TcpStream::connect(address).unwrap();
+            stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+            stream.write_all(request.as_bytes()).unwrap();
+            stream
+        });
+        wait::eventually("both requests arrive", || upstream.requests() == requests + 2);
+        Self { download, upload }
+    }
+
+    /// Returns whether the download and the upload succeed.
+    fn finish(mut self) -> [bool; 2] {
+        let downloaded = io::copy(&mut self.download.take(Self::DOWNLOAD), &mut io::sink());
+        let mut response = String::new();
+        let _ =
+            self.upload.write_all(b"2").and_then(|()| self.upload.read_to_string(&mut response));
+        [downloaded.is_ok_and(|length| length == Self::DOWNLOAD), response.ends_with("2 bytes\n")]
+    }
+}
+
+#[test]
+#[ignore = "needs iproute2"]
+fn transfers_survive_three_upgrades_and_no_old_process_outlives_the_service() {
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let upstream = Upstream::start();
+    let [plain] = address::free();
+    let to = upstream.url();
+    let mut proxy = ProxyProcess::start_with(&stack, directory.path(), &to, |text, _| {
+        let text = text.replace("[hsm]", &format!("plain-listen = ['{plain}']\n[hsm]"));
+        format!("{text}[[site]]\nhost = '*'\nplain = 'serve'\nto = '{to}'\n")
+    });
+    let mut transfers = vec![Transfers::start(plain, &upstream)];
+    proxy.program().signal(Signal::USR2);
+    let mut successors = vec![Orphan(proxy.successor())];
+    for index in 0..3 {
+        // Until its predecessor has stopped accepting, either could get the transfers.
+        wait::eventually("the previous process drains", || {
+            accepts_alone(plain, &successors[index])
+        });
+        transfers.push(Transfers::start(plain, &upstream));
+        successors[index].signal(Signal::USR2);
+        successors.push(Orphan(proxy.successor()));
+    }
+    assert_eq!(proxy.program().wait(Duration::from_secs(30)), Some(0), "the oldest ends first");
+    let mut transfers = transfers.into_iter().map(Transfers::finish);
+    assert_eq!(transfers.next(), Some([false; 2]));
+    assert_eq!(transfers.next(), Some([true; 2]));
+    successors[0].await_exit();
+
+    // A stop gives them its usual time.
+    successors[3].signal(Signal::TERM);
+    assert_eq!(proxy.next_message(), "STOPPING=1");
+    assert_eq!(transfers.next(), Some([true; 2]));
+
+    successors[3].signal(Signal::KILL);
+    successors.iter().for_each(Orphan::await_exit);
+    assert_eq!(transfers.next(), Some([false; 2]));
+}
+
+/// Whether no other process has the listener at this address open.
+fn accepts_alone(address: SocketAddr, process: &Orphan) -> bool {
+    let filter = format!("sport = :{}", address.port());
+    let listeners = run(Command::new(tool::require("ss")).args(["-Hltnp", &filter])).success();
+    listeners.matches("pid=").count() == listeners.matches(&format!("pid={},", process.0)).count()
 }
 
 #[test]
