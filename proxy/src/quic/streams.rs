@@ -1,10 +1,9 @@
 //! An established connection and its streams, for the tasks of one worker.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +11,7 @@ use quinn_proto::{ConnectionError, Dir, ReadError, StreamId, VarInt, WriteError}
 use tokio::time::{Instant, sleep_until};
 
 use super::transport::{NO_ERROR, Transport, WakeEvent};
+use super::unread::End;
 use crate::uploads::Charge;
 
 /// `H3_REQUEST_CANCELLED`, for a stream that is dropped before it is fully acknowledged.
@@ -147,6 +147,14 @@ impl Connection {
         cx: &Context<'_>,
     ) -> Poll<Result<Option<Bytes>, StreamError>> {
         self.poll(WakeEvent::Read(id), cx, |transport| {
+            if let Some(unread) = transport.unread.streams.get_mut(&id) {
+                match (unread.pop(), unread.end) {
+                    (Some(bytes), _) => return Some(Ok(Some(bytes))),
+                    (None, Some(End::Finished)) => return Some(Ok(None)),
+                    (None, Some(End::Reset)) => return Some(Err(StreamError::Cancelled)),
+                    (None, None) => {}
+                }
+            }
             let mut stream = transport.connection.recv_stream(id);
             // quinn discards a stream once its end has been read.
             let Ok(mut chunks) = stream.read(true) else { return Some(Ok(None)) };
@@ -193,7 +201,7 @@ impl Connection {
     }
 
     fn recv_stream(&self, id: StreamId) -> RecvStream {
-        RecvStream { connection: self.clone(), id, code: NO_ERROR, read_ahead: VecDeque::new() }
+        RecvStream { connection: self.clone(), id, code: NO_ERROR }
     }
 }
 
@@ -202,8 +210,6 @@ pub(crate) struct RecvStream {
     connection: Connection,
     id: StreamId,
     code: u32,
-    /// The results of the reads of [`Self::has_arrived`].
-    read_ahead: VecDeque<Result<Option<Bytes>, StreamError>>,
 }
 
 impl RecvStream {
@@ -212,10 +218,7 @@ impl RecvStream {
         &mut self,
         cx: &Context<'_>,
     ) -> Poll<Result<Option<Bytes>, StreamError>> {
-        match self.read_ahead.pop_front() {
-            Some(read) => Poll::Ready(read),
-            None => self.connection.poll_read(self.id, cx),
-        }
+        self.connection.poll_read(self.id, cx)
     }
 
     /// Counts the unread bytes in `charge`.
@@ -223,19 +226,23 @@ impl RecvStream {
         self.connection.0.borrow_mut().unread.stream(self.id).set_charge(charge);
     }
 
+    /// Takes up to `limit` bytes out of quinn as they arrive. A reset makes quinn discard unread
+    /// data, even if all of the stream has been acknowledged.
+    pub(crate) fn read_ahead(&self, limit: usize) {
+        let mut transport = self.connection.0.borrow_mut();
+        transport.unread.stream(self.id).read_ahead_limit = limit;
+        transport.read_ahead(self.id, limit);
+    }
+
     /// Whether the stream's end arrived before its connection was closed. quinn shows that only to
     /// a reader.
-    pub(crate) fn has_arrived(&mut self) -> bool {
-        // The bytes only move, so their charge stays.
-        let unread = std::mem::take(self.connection.0.borrow_mut().unread.stream(self.id));
-        let cx = Context::from_waker(Waker::noop());
-        while matches!(self.read_ahead.back(), None | Some(Ok(Some(_))))
-            && let Poll::Ready(read) = self.connection.poll_read(self.id, &cx)
-        {
-            self.read_ahead.push_back(read);
+    pub(crate) fn has_arrived(&self) -> bool {
+        let mut transport = self.connection.0.borrow_mut();
+        if transport.close_reason.is_some() && !transport.has_client_left() {
+            return false;
         }
-        *self.connection.0.borrow_mut().unread.stream(self.id) = unread;
-        matches!(self.read_ahead.back(), Some(Ok(None)))
+        transport.read_ahead(self.id, usize::MAX);
+        transport.unread.stream(self.id).end == Some(End::Finished)
     }
 
     /// Sets the error code of the `STOP_SENDING` that dropping the stream sends.

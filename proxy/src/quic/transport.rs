@@ -19,7 +19,7 @@ use tokio::time::{Sleep, sleep};
 use super::delivery::ConnectionProgress;
 use super::ids;
 use super::socket::{Datagram, Registration};
-use super::unread::Unread;
+use super::unread::{End, Unread};
 use crate::boxed;
 use crate::metrics::QuicEvent;
 
@@ -236,6 +236,24 @@ impl Transport {
         Some((self.registration.take_ids(), until))
     }
 
+    /// Takes a stream's data out of quinn, until `limit` bytes are ahead of its reader.
+    pub(super) fn read_ahead(&mut self, id: StreamId, limit: usize) {
+        let unread = self.unread.stream(id);
+        if !unread.has_room(limit) {
+            return;
+        }
+        let mut stream = self.connection.recv_stream(id);
+        // quinn discards a stream once its end has been read.
+        let Ok(mut chunks) = stream.read(true) else {
+            unread.end = Some(End::Finished);
+            return;
+        };
+        unread.read_ahead(&mut chunks, limit);
+        if chunks.finalize().should_transmit() {
+            self.registration.wake();
+        }
+    }
+
     /// Frees the data of a closed connection that nobody can read any more.
     pub(super) fn discard_unread(&mut self) {
         if self.close_reason.is_some() && !self.has_client_left() {
@@ -299,7 +317,12 @@ impl Transport {
             Event::Stream(StreamEvent::Opened { dir }) => WakeEvent::Stream(dir),
             Event::Stream(StreamEvent::Readable { id }) => {
                 // quinn reports each frame, except the one that opens a stream.
-                self.unread.stream(id).record_frame();
+                let unread = self.unread.stream(id);
+                unread.record_frame();
+                let limit = unread.read_ahead_limit;
+                if limit > 0 {
+                    self.read_ahead(id, limit);
+                }
                 WakeEvent::Read(id)
             }
             Event::Stream(

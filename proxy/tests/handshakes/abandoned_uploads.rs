@@ -20,7 +20,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::http2::{ACK, DATA, END_STREAM, RST_STREAM, SETTINGS, frame, post};
 use crate::support::http::{Version, block_on};
-use crate::support::{Client, Signing, TestProxy, config};
+use crate::support::{Client, Signing, TEST_TIMEOUT, TestProxy, config};
 
 const HOST: &str = "a.example";
 
@@ -311,6 +311,48 @@ fn a_complete_upload_is_delivered_after_its_client_has_given_up() {
             timeout(MAX_RELEASE_TIME, response.closed()).await.unwrap();
         }
     });
+}
+
+/// Chromium resets both directions when it gives up, even if all of its body was acknowledged.
+#[test]
+fn a_complete_upload_survives_the_reset_of_its_quic_stream() {
+    // Less than the smallest window.
+    const UNREAD_LEN: usize = 40_000;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let test = async |len: usize| {
+        let mut site = Site::start(Version::Http2);
+        let connection = Client::new(&site.proxy).over_quic().handshake(HOST).await.unwrap();
+        let (mut send, mut recv) = connection.open_bi().await.unwrap();
+        let head = raw::head(raw::POST, HOST, &[("content-length", &len.to_string())]);
+        let request = [head, raw::frame(raw::DATA, &content(len))].concat();
+        let mut received = Vec::new();
+        let read_start = async {
+            let (mut body, response) = site.requests.recv().await.unwrap();
+            while received.len() < len - UNREAD_LEN {
+                received.extend(body.frame().await.unwrap().unwrap().into_data().unwrap());
+            }
+            (body, response)
+        };
+        let (written, (body, _response)) = tokio::join!(send.write_all(&request), read_start);
+        written.unwrap();
+        wait_until_sent(&connection).await;
+        sleep(WAITING_TIME / 2).await;
+
+        // quinn can't reset a stream once it has processed the last acknowledgement. So its task
+        // only gets to send the end, and then the runtime stands still.
+        send.finish().unwrap();
+        tokio::task::yield_now().await;
+        std::thread::sleep(UPSTREAM_DELAY);
+        send.reset(0x10c_u32.into()).unwrap();
+        recv.stop(0x10c_u32.into()).unwrap();
+        sleep(WAITING_TIME / 2).await;
+        received.extend(body.collect().await.unwrap().to_bytes());
+        assert!(received == content(len), "{} of {len} bytes", received.len());
+    };
+    // The second is larger than the largest window.
+    for len in [UNREAD_LEN, 2 * LONG_LEN] {
+        runtime.block_on(async { timeout(TEST_TIMEOUT, test(len)).await }).unwrap();
+    }
 }
 
 #[test]

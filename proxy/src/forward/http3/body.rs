@@ -14,8 +14,9 @@ use super::flood::SectionPermit;
 use super::frames::{self, Reader};
 use super::{Shared, head};
 use crate::http::body::{BodyError, StreamBody};
+use crate::pace::MIN_CHUNK;
 use crate::peers::abuse::Abuse;
-use crate::uploads::Charge;
+use crate::uploads::{Charge, stream_window};
 
 /// A request body and its trailers. Fails if the body does not match `Content-Length`. It must not
 /// be polled after an error.
@@ -28,6 +29,7 @@ pub(super) struct RecvBody {
     trailers: Option<Bytes>,
     trailers_permit: Option<SectionPermit>,
     upload: Option<Rc<Upload>>,
+    reads_ahead: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -59,12 +61,26 @@ impl RecvBody {
             trailers: None,
             trailers_permit: None,
             upload: None,
+            reads_ahead: false,
         }
     }
 
     /// Prepares the body for being forwarded.
     pub(super) fn begin_upload(&mut self) -> Rc<Upload> {
+        self.secure_rest();
         Rc::clone(self.upload.insert(Rc::default()))
+    }
+
+    /// Reads ahead once the client can send all the rest, so that a complete body survives the
+    /// reset with which a browser gives up. Earlier, that would only enlarge the window.
+    fn secure_rest(&mut self) {
+        let Some(left) = self.left.and_then(|left| usize::try_from(left).ok()) else { return };
+        // The frame reader may already hold a chunk.
+        if !self.reads_ahead && left <= stream_window() as usize + MIN_CHUNK {
+            self.reads_ahead = true;
+            // The margin is for frame headers and trailers.
+            self.frames.stream().read_ahead(left + left / 8 + MIN_CHUNK);
+        }
     }
 
     /// Reads up to the next data, or to the end of the stream.
@@ -140,6 +156,7 @@ impl RecvBody {
         if let Some(left) = &mut self.left {
             *left = left.saturating_sub(data.len() as u64);
         }
+        self.secure_rest();
         Poll::Ready(Ok(Some(Frame::data(data))))
     }
 }
