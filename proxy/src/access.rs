@@ -36,6 +36,8 @@ pub(crate) struct AccessControl {
     pub(crate) exempt: Vec<Network>,
     pub(crate) basic_auth: Option<BasicAuth>,
     pub(crate) forward_auth: Option<ForwardAuth>,
+    /// Whether it admits only requests that an upstream has redirected.
+    pub(crate) is_internal: bool,
     /// Whether it checks an address that may be a load balancer's. Then it admits nobody.
     lacks_address: bool,
 }
@@ -95,9 +97,18 @@ impl AccessControl {
         let load = |filter| Addresses::load(filter, files, &refuse);
         let addresses: Vec<_> = rules.addresses.into_iter().map(load).collect();
         let exempt = rules.exempt;
-        let has_checks = !addresses.is_empty() || basic_auth.is_some() || forward_auth.is_some();
+        let is_internal = rules.is_internal;
+        let has_checks =
+            !addresses.is_empty() || basic_auth.is_some() || forward_auth.is_some() || is_internal;
         has_checks.then(|| {
-            Box::new(Self { addresses, exempt, basic_auth, forward_auth, lacks_address: false })
+            Box::new(Self {
+                addresses,
+                exempt,
+                basic_auth,
+                forward_auth,
+                is_internal,
+                lacks_address: false,
+            })
         })
     }
 
@@ -119,6 +130,9 @@ impl AccessControl {
             }
             Restriction::Service => {
                 Some(Self { forward_auth: Some(self.forward_auth.clone()?), ..login })
+            }
+            Restriction::Internal => {
+                self.is_internal.then(|| Self { is_internal: true, ..Self::default() })
             }
             Restriction::RateLimits | Restriction::Tls => None,
         }
@@ -183,7 +197,10 @@ impl AccessControl {
 
     /// Whether the only check is that of the address, and a client passes it.
     pub(crate) fn admits_by_address(&self, address: IpAddr) -> bool {
-        self.basic_auth.is_none() && self.forward_auth.is_none() && self.allows(address)
+        self.basic_auth.is_none()
+            && self.forward_auth.is_none()
+            && !self.is_internal
+            && self.allows(address)
     }
 }
 

@@ -8,6 +8,7 @@ mod body;
 mod cache;
 mod empty;
 mod exposed;
+mod internal;
 mod lookup;
 mod media_type;
 mod response;
@@ -387,8 +388,8 @@ impl FileServer {
                 ?root,
                 ?path,
                 suppressed,
-                "a file is not sent, because another route would \
-                answer for its own URL; `hsm-proxy explain URL` shows that route"
+                "a file is not sent, because it belongs to an internal route, or another route \
+                would answer for its own URL; `hsm-proxy explain URL` shows that route"
             );
         }
     }

@@ -68,6 +68,7 @@ use crate::peers::connection::{ClientConnection, Protocol};
 use crate::shutdown::Shutdown;
 use crate::sites::Site;
 use crate::spool::{SpoolStorage, SpoolUsage};
+use crate::throttle::Throttle;
 use crate::upstream::Upstreams;
 
 use activity::Activity;
@@ -104,6 +105,8 @@ pub(crate) struct Forwarder {
     upstreams: Upstreams,
     compressors: CompressorSlots,
     files: FileCache,
+    /// For the warnings about an `X-Accel-Redirect` that is not followed.
+    redirect_log: Throttle,
     request_spools: Rc<SpoolStorage>,
     response_spools: Rc<SpoolStorage>,
     timeouts: Timeouts,
@@ -339,6 +342,7 @@ impl Forwarder {
             upstreams,
             compressors: CompressorSlots::default(),
             files: FileCache::default(),
+            redirect_log: Throttle::with_burst(5, Duration::from_secs(10)),
             response_spools: Rc::new(spools.for_responses()),
             request_spools: Rc::new(spools),
             timeouts: timeouts.clone(),

@@ -3,7 +3,7 @@
 //! File modes don't protect them, because the process that serves files must read them too.
 
 use std::cell::LazyCell;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use keycore_client::password_credential;
 
-use super::{is_hidden, roots};
+use super::{internal, is_hidden, roots};
 use crate::config::{Config, Destination};
 use crate::file_io;
 
@@ -40,13 +40,15 @@ impl ExposedFiles {
             return Self::default();
         }
         let mut by_target = HashMap::<_, Vec<_>>::new();
-        for (root, target) in resolve(roots.into_iter().map(Path::to_owned).collect()) {
+        let targets: HashMap<_, _> =
+            resolve(roots.into_iter().map(Path::to_owned).collect()).collect();
+        let mut warnings = internal::warnings(config, &targets);
+        for (root, target) in BTreeMap::from_iter(targets) {
             by_target.entry(target).or_default().push(root);
         }
         let dotfile_roots = LazyCell::new(|| with_dotfiles(config));
         let mut by_root = HashMap::<_, Blocklist>::new();
         let mut files = HashSet::new();
-        let mut warnings = Vec::new();
         for (file, target) in resolve(private_files(config).into_iter().collect()) {
             let mut serving = None;
             for parent in target.ancestors().skip(1) {

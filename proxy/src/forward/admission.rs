@@ -14,8 +14,8 @@ use crate::sites::resolution::Resolution;
 use crate::sites::routes::{HeldEntries, RouteEntry};
 use crate::sites::{Site, rate_limits};
 
-/// A request that has passed all checks. Only [`admit`] creates one, and no destination answers
-/// without it.
+/// A request that has passed all checks. Only this module creates one, and no destination
+/// answers without it.
 pub(super) struct Permit<'a> {
     resolution: Resolution<'a>,
     /// The maximum length of the request's body in bytes.
@@ -39,6 +39,14 @@ pub(super) enum Refusal<'a> {
     },
 }
 
+/// The sender of a request's path.
+#[derive(Clone, Copy, PartialEq)]
+enum Origin {
+    Client,
+    /// It came in `X-Accel-Redirect`.
+    Upstream,
+}
+
 /// Resolves a request and applies its checks. Its body has at least `body_len` bytes.
 ///
 /// Resolving is the costly part, so a request that exceeds the limits of its client or its site
@@ -51,8 +59,7 @@ pub(super) async fn admit<'a>(
     held: &'a HeldEntries,
 ) -> Result<Permit<'a>, Box<Refusal<'a>>> {
     let AccessRequest { client, site, .. } = context;
-    let is_plain =
-        matches!(client.role, Role::Plain { .. }) && site.plain.applies_to(&client.connection);
+    let is_plain = is_plain(client, site);
     let unresolved = |route: Option<&'a RouteEntry>, error| {
         Refusal::new(site, route, is_plain && !site.routes.serves_plain(route), error)
     };
@@ -82,9 +89,40 @@ pub(super) async fn admit<'a>(
     }
     let mut grant = None;
     if resolution.needs_access_checks(&client.connection.remote) {
-        grant = Box::pin(check_access(context, &resolution, request)).await?;
+        grant = Box::pin(check_access(context, &resolution, request, Origin::Client)).await?;
     }
     Ok(Permit { resolution, body_limit, grant })
+}
+
+/// Whether a request must be redirected to HTTPS unless its routes serve plain HTTP.
+#[inline]
+pub(super) fn is_plain(client: &Client, site: &Site) -> bool {
+    matches!(client.role, Role::Plain { .. }) && site.plain.applies_to(&client.connection)
+}
+
+/// Applies the checks of an internal redirect's target. The limits that have counted the request for
+/// its `first` permit don't count it again.
+pub(super) async fn admit_redirect<'a>(
+    context: AccessRequest<'_, 'a>,
+    resolution: Resolution<'a>,
+    request: &RequestHead,
+    first: &Permit<'_>,
+) -> Result<Permit<'a>, Box<Refusal<'a>>> {
+    let AccessRequest { site, info, .. } = context;
+    if resolution.needs_tls() {
+        return Err(Box::new(Refusal::NeedsTls));
+    }
+    let refusal = |error| Refusal::new(site, resolution.route(), false, error);
+    let limiters = resolution.rate_limits();
+    let limiters = limiters.filter(|it| !first.rate_limits().any(|old| old.has_counters_of(it)));
+    rate_limits::count_request(limiters, info, request).map_err(refusal)?;
+    for route in resolution.layers() {
+        if !first.layers().any(|old| old.index == route.index) {
+            count_for_route(site, route).map_err(refusal)?;
+        }
+    }
+    let grant = check_access(context, &resolution, request, Origin::Upstream).await?;
+    Ok(Permit { resolution, body_limit: 0, grant })
 }
 
 /// Applies `limits.requests-per-ip`.
@@ -123,16 +161,21 @@ fn count_request(
     }
     if !resolution.is_unrouted() {
         for route in resolution.layers() {
-            let Some(bucket) = &route.max_requests else { continue };
-            bucket.take().map_err(|wait| {
-                let limit =
-                    format_args!("max-requests of route {} of {}", route.name(), site.name());
-                ForwardError::limit(limit, wait)
-            })?;
+            count_for_route(site, route)?;
         }
     }
     // The site's limit comes last, so that a flood at one route doesn't use it up.
     check_site_limit(site, true)
+}
+
+/// Applies a route's `max-requests`.
+#[inline]
+fn count_for_route(site: &Site, route: &RouteEntry) -> Result<(), ForwardError> {
+    let Some(bucket) = &route.max_requests else { return Ok(()) };
+    bucket.take().map_err(|wait| {
+        let limit = format_args!("max-requests of route {} of {}", route.name(), site.name());
+        ForwardError::limit(limit, wait)
+    })
 }
 
 /// Answers a CORS preflight. Browsers send it without credentials, so only the address is checked,
@@ -155,10 +198,15 @@ async fn check_access<'a>(
     context: AccessRequest<'_, 'a>,
     resolution: &Resolution<'a>,
     request: &RequestHead,
+    origin: Origin,
 ) -> Result<Option<Box<Grant>>, Box<Refusal<'a>>> {
     let own_policy = context.site.policy_of(resolution.route());
     let mut grant = None::<Box<Grant>>;
     let checks = resolution.access_checks(&request.uri);
+    if origin == Origin::Client && checks.iter().any(|check| check.access.is_internal) {
+        let answer = Err(ForwardError::InternalRoute);
+        return Err(Box::new(Refusal::Denied { policy: own_policy, answer, grant }));
+    }
     // A client whose address is refused gets no prompt, and causes no request to a service.
     for check in &checks {
         if let Err(error) = check.access.check_address(context.client.connection.remote.ip()) {

@@ -1,5 +1,7 @@
 //! Forwards a request to its site's upstream, and returns the response.
 
+mod internal_redirect;
+
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -50,6 +52,7 @@ use crate::sites::resolution::Answer;
 use crate::sites::routes::{HeldEntries, RouteEntry};
 use crate::uploads::Charge;
 use crate::upstream::{Outgoing, ServerGroup, UpstreamResponse, Upstreams};
+use internal_redirect::Redirected;
 
 /// Answers one request. `stream` is `None` for HTTP/1.
 pub(super) async fn exchange(
@@ -226,8 +229,27 @@ async fn forward(
         servers,
         stream,
         charge: charge.as_ref(),
+        kept_headers: None,
     };
-    let mut response = match respond(&context, parts, body).await {
+    let copy = site.routes.has_internal().then(|| internal_redirect::copy_request(&parts));
+    let result = 'answer: {
+        let redirecting = match respond(&context, parts, body).await {
+            Ok(response) if internal_redirect::is_requested(&response, policy) => {
+                Box::new(response)
+            }
+            result => break 'answer result,
+        };
+        let following = internal_redirect::follow(&context, record, copy, redirecting, stall);
+        match Box::pin(following).await {
+            Ok(Redirected::Followed(response)) => {
+                record.set_request_id(&info);
+                return Ok(response);
+            }
+            Ok(Redirected::PassedOn(response)) => Ok(response),
+            Err(failure) => Err(failure),
+        }
+    };
+    let mut response = match result {
         Ok(response) => response,
         Err(failure) => {
             let is_dropped = servers.is_some_and(|it| it.is_deliberate_drop.get());
@@ -449,6 +471,8 @@ struct RequestContext<'a> {
     stream: Option<&'a StreamState>,
     /// `None` if the request has no large body.
     charge: Option<&'a Rc<Charge>>,
+    /// After an internal redirect, the headers of the response that asked for it.
+    kept_headers: Option<&'a HeaderMap>,
 }
 
 impl RequestContext<'_> {
@@ -471,7 +495,7 @@ async fn respond(
         // The authentication service replaces the credentials that access control has checked.
         parts.remove_identity(identity, &[]);
     }
-    let response = match permit.answer() {
+    let mut response = match permit.answer() {
         Answer::Upstream(upstream) => {
             if let Some(target) = permit.rewritten() {
                 *parts.uri_mut() = target.clone().into();
@@ -490,6 +514,9 @@ async fn respond(
             return Ok(respond::redirect(status, target.as_bytes()).map(Source::local));
         }
     };
+    if let Some(headers) = context.kept_headers {
+        internal_redirect::describe(&mut response, headers);
+    }
     Ok(match accepted {
         Some(accepted) => compressed(client, policy, &accepted, response),
         None => response,

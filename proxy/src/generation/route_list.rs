@@ -129,6 +129,11 @@ impl RouteRow {
         if let Some(service) = &rule.forward_auth {
             checks.forward_auth(service.as_ref());
         }
+        match rule.internal {
+            Some(true) => checks.require("internal", true),
+            Some(false) => checks.lift("internal", false),
+            None => {}
+        }
         checks.auth_exempt(rule.auth_exempt.as_deref());
         if let Some(limits) = &rule.rate_limits {
             checks.rate_limits(limits);

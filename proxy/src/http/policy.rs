@@ -70,6 +70,8 @@ pub(crate) struct HttpPolicy {
     pub(crate) cookies: Option<Box<CookieRules>>,
     /// Whether requests are forwarded without their body.
     pub(crate) drops_body: bool,
+    /// Whether `remove-headers` names `X-Accel-Redirect`, which is then not followed.
+    pub(crate) ignores_redirect_header: bool,
     pub(crate) buffers_requests: bool,
     pub(crate) buffers_responses: bool,
     /// Protocols that clients may switch to, besides WebSockets.
@@ -172,6 +174,10 @@ impl HttpPolicy {
             body_bytes: site.body_bytes.map(|size| size as u64),
             cookies: CookieRules::new(site),
             drops_body: !site.forward_body,
+            ignores_redirect_header: site
+                .remove_headers
+                .iter()
+                .any(|it| it.0 == "x-accel-redirect"),
             buffers_requests: site.buffer_requests,
             buffers_responses: site.buffer_responses,
             upgrades: site.upgrades.clone(),

@@ -68,6 +68,8 @@ pub(crate) enum ForwardError {
     TooManyRequests(Box<(String, Duration)>),
     #[error("allow or deny excludes the client's address")]
     AddressDenied,
+    #[error("the route is internal, so only an upstream's X-Accel-Redirect reaches it")]
+    InternalRoute,
     #[error("cors does not list the origin of the preflight")]
     OriginDenied,
     #[error("basic-auth: {reason}")]
@@ -115,6 +117,9 @@ pub(crate) enum ForwardError {
     ResponseTimeout(Duration),
     #[error("the upstream violated HTTP: {0}")]
     UpstreamProtocol(&'static str),
+    /// The reason, which the client gets too.
+    #[error("{0}")]
+    InternalRedirect(&'static str),
     #[error("a WebSocket was requested, but the upstream supports only HTTP/2")]
     NoUpgrade,
     #[error("the upstream answered {0}")]
@@ -159,7 +164,7 @@ impl ForwardError {
             Self::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
             Self::Misdirected => StatusCode::MISDIRECTED_REQUEST,
             Self::TooManyRequests(_) | Self::PasswordQueueFull => StatusCode::TOO_MANY_REQUESTS,
-            Self::UnknownHost => StatusCode::NOT_FOUND,
+            Self::UnknownHost | Self::InternalRoute => StatusCode::NOT_FOUND,
             Self::AddressDenied | Self::OriginDenied => StatusCode::FORBIDDEN,
             Self::UpstreamStatus(status) => *status,
             Self::Unauthorized { .. } => StatusCode::UNAUTHORIZED,
@@ -174,6 +179,7 @@ impl ForwardError {
             | Self::NoAddress(_)
             | Self::UpstreamTls(_)
             | Self::UpstreamProtocol(_)
+            | Self::InternalRedirect(_)
             | Self::AuthService(_)
             | Self::NoUpgrade
             | Self::UpstreamConnection(_) => StatusCode::BAD_GATEWAY,
@@ -191,7 +197,8 @@ impl ForwardError {
 
     /// Whether the request was refused because of what the client sent.
     pub(crate) fn is_refusal(&self) -> bool {
-        !self.is_upstream_error() && !matches!(self, Self::ClientGone | Self::UnknownHost)
+        !self.is_upstream_error()
+            && !matches!(self, Self::ClientGone | Self::UnknownHost | Self::InternalRoute)
     }
 
     /// Whether the error counts against the server's health. A server that has reached its limits
@@ -216,7 +223,8 @@ impl ForwardError {
     /// The text for the client. It contains no addresses and no details of the upstream's errors.
     fn text(&self) -> &'static str {
         match self {
-            Self::BadRequest(reason) => reason,
+            Self::BadRequest(reason) | Self::InternalRedirect(reason) => reason,
+            Self::InternalRoute => "nothing is served at this path",
             Self::Ambiguous(_) => "the path is ambiguous",
             Self::ClientGone => "the request was aborted",
             Self::Loop => "the request was forwarded too often",

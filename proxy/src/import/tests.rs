@@ -134,6 +134,12 @@ fn outcome(site: &Site, request: &str) -> String {
     let Ok(Selection { entry, path, .. }) = site.routes.find(&parts, &held) else {
         return "400".to_owned();
     };
+    if let Some(entry) = entry {
+        let added = entry.added_access.iter().map(|added| &added.access);
+        if added.chain(entry.access.as_deref()).any(|access| access.is_internal) {
+            return "404".to_owned();
+        }
+    }
     let rewritten = match path {
         PathAction::Redirect(path) => return format!("301 {path}"),
         PathAction::Rewrite(path) => Some(path),

@@ -301,8 +301,20 @@ impl Transport {
     }
 
     fn handle_events(&mut self) {
+        let mut readable = Vec::new();
         while let Some(event) = self.connection.poll() {
+            if let Event::Stream(StreamEvent::Readable { id }) = event
+                && readable.last() != Some(&id)
+                && self.unread.stream(id).read_ahead_limit > 0
+            {
+                readable.push(id);
+            }
             self.handle_event(event);
+        }
+        // This must follow the events, which count the frames that it takes.
+        for id in readable {
+            let limit = self.unread.stream(id).read_ahead_limit;
+            self.read_ahead(id, limit);
         }
     }
 
@@ -317,12 +329,7 @@ impl Transport {
             Event::Stream(StreamEvent::Opened { dir }) => WakeEvent::Stream(dir),
             Event::Stream(StreamEvent::Readable { id }) => {
                 // quinn reports each frame, except the one that opens a stream.
-                let unread = self.unread.stream(id);
-                unread.record_frame();
-                let limit = unread.read_ahead_limit;
-                if limit > 0 {
-                    self.read_ahead(id, limit);
-                }
+                self.unread.stream(id).record_frame();
                 WakeEvent::Read(id)
             }
             Event::Stream(

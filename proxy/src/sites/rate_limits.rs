@@ -53,6 +53,10 @@ impl RateLimiter {
         }
     }
 
+    pub(crate) fn has_counters_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.zone, &other.zone)
+    }
+
     /// Returns false if the client is exempt, or the request's key is empty.
     pub(crate) fn counts(&self, info: &RequestInfo<'_>, request: &Parts) -> bool {
         !self.keys(info, request).is_empty()

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use http::Uri;
-use http::header::{AUTHORIZATION, COOKIE};
+use http::header::{AUTHORIZATION, COOKIE, HeaderName};
 use http::uri::PathAndQuery;
 
 use super::handler::Handler;
@@ -73,6 +73,11 @@ impl Site {
         }
         if self.drops_underscore_headers {
             request.remove_identity(&IdentityHeaders::Unusual, &[]);
+        }
+        if self.routes.has_internal() {
+            // With these, a client would make Rack redirect to a path of its choice.
+            request.remove(&HeaderName::from_static("x-sendfile-type"));
+            request.remove(&HeaderName::from_static("x-accel-mapping"));
         }
         if self.routes.needs_peer() {
             let address = info.connection.remote.ip();
@@ -197,7 +202,18 @@ impl<'a> Resolution<'a> {
         // These describe the last file that was accepted.
         let mut own_urls = Ok(Vec::new());
         let mut is_page = false;
+        let is_internal = self.is_internal();
         let may_send = |file: Candidate<'_>| {
+            // The upstream has chosen the file, whose own URL is often refused for that reason.
+            if is_internal {
+                return true;
+            }
+            if site.routes.has_internal()
+                && let Some(owner) = site.routes.internal_owner(route, file, request.uri.path())
+            {
+                urls.push(owner);
+                return false;
+            }
             // Without routes, only an authentication service can tell paths apart.
             if site.routes.is_empty() && !(file.is_tried && site.access.is_some()) {
                 return true;
@@ -278,6 +294,12 @@ impl<'a> Resolution<'a> {
     #[inline]
     pub(crate) fn needs_tls(&self) -> bool {
         self.needs_tls
+    }
+
+    /// Whether the request's own route is `internal`.
+    pub(crate) fn is_internal(&self) -> bool {
+        self.site.routes.has_internal()
+            && self.site.checks_of(self.route).any(|(_, access)| access.is_internal)
     }
 
     /// Whether the request has only one path, and that has no route. Only the site's checks apply.

@@ -15,6 +15,7 @@ mod conditions;
 mod entry;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
+mod internal;
 mod listed;
 mod own_urls;
 mod patterns;
@@ -97,6 +98,8 @@ pub(crate) struct Routes {
     site: Option<(Upstream, Arc<Handling>)>,
     /// The roots of the site and of the routes that serve files without rewriting.
     roots: HashSet<PathBuf>,
+    /// The indexes of the routes with `internal = true`.
+    internal: Vec<usize>,
 }
 
 /// The indexes of the routes for one path. Conditional routes come first.
@@ -182,6 +185,9 @@ impl Routes {
         Ok(Self {
             listed: None,
             first: (0..entries.len()).filter(|&index| entries[index].selector.is_first).collect(),
+            internal: (0..entries.len())
+                .filter(|&it| entries[it].restrictions.access.is_internal)
+                .collect(),
             needs_peer: conditions.any(Conditions::needs_peer),
             paths: index_paths(&entries),
             patterns: Patterns::new(regexes.collect())?,

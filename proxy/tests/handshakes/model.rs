@@ -28,7 +28,7 @@ use self::generator::Generator;
 use self::network::Network;
 use self::properties::{Report, Verdict, require};
 use self::rules::Model;
-use self::site::{Environment, Request, Site};
+use self::site::{Environment, Request, Site, Table};
 use crate::support::http::{VERSIONS, Version};
 use crate::support::{Signing, TEST_TIMEOUT, TestProxy};
 
@@ -44,7 +44,42 @@ fn every_route_key_is_generated() {
     let routes = (0..1000).flat_map(|_| generator.site().routes);
     let generated: BTreeSet<_> = routes.flat_map(|route| route.0).map(|(key, _)| key).collect();
     let missing: Vec<_> = keys.filter(|key| !generated.contains(key.as_str())).collect();
-    assert_eq!(missing, ["site"], "add the new keys to model/generator.rs");
+    // The next test adds `internal` to generated sites.
+    assert_eq!(missing, ["internal", "site"], "add the new keys to model/generator.rs");
+}
+
+#[test]
+fn no_generated_route_sends_a_file_of_an_internal_one() {
+    let environment = Environment::new(address::free());
+    let mut withheld = 0;
+    for mut generator in generators(80) {
+        let site = generator.site_with_nginx_order();
+        // Such a route's own directory is inside the internal one.
+        let is_inside = |route: &Table| {
+            route.has(&["to"]) && route.get("path").is_some_and(|path| path.starts_with("/admin/"))
+        };
+        if site.routes.iter().any(is_inside) {
+            continue;
+        }
+        let mut internal = Table::default();
+        internal.set(
+            "path = '/protected' | to = 'files:DIR/www/admin' | strip-prefix = true | internal = true",
+        );
+        let mut edited = site.clone();
+        edited.routes.push(internal);
+        let explainers =
+            [&site, &edited].map(|it| Explainer::parse(&environment.configuration(it)).unwrap());
+        for _ in 0..12 {
+            let request = generator.request(&edited);
+            let [before, after] = explainers.each_ref().map(|explainer| {
+                let answer = predicted(&explain(explainer, &request), &request, &environment);
+                matches!(answer, Answer::File(file) if file.starts_with("/www/admin/"))
+            });
+            assert!(!after, "{}{request:?}", edited.text());
+            withheld += usize::from(before);
+        }
+    }
+    assert!(withheld > 10, "the sample is too weak: {withheld}");
 }
 
 #[test]

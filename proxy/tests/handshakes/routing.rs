@@ -1,5 +1,6 @@
 //! Route conditions, captures, lists of files, and the variables that describe a client.
 
+mod internal;
 mod nested;
 
 use std::io::{Read, Write};

@@ -29,6 +29,8 @@ pub struct AccessRules {
     pub service: Option<AuthService>,
     /// The networks that skip the password and the service.
     pub exempt: Vec<Network>,
+    /// Whether the request must come from an upstream's `X-Accel-Redirect`.
+    pub is_internal: bool,
 }
 
 /// The keys `allow` and `deny` of one table, and their files.
@@ -72,6 +74,7 @@ impl AccessRules {
             exempt: exempt.map(Network::canonical).collect(),
             password_file: settings.basic_auth.clone(),
             service: settings.forward_auth.clone(),
+            is_internal: settings.is_internal,
         }
     }
 }

@@ -125,6 +125,8 @@ pub struct RouteRule {
     /// Whether the route is selected again after `rewrite-uri`.
     #[serde(default)]
     pub reroute: bool,
+    /// Whether only an upstream's `X-Accel-Redirect` reaches the route. Clients get 404.
+    pub internal: Option<bool>,
 }
 }
 
@@ -216,6 +218,12 @@ impl RouteRule {
         if let Some(to) = &self.to {
             settings.to = to.clone();
             settings.body = None;
+            settings.fallback = None;
+            settings.try_files.clear();
+        }
+        settings.is_internal = self.internal.unwrap_or(site.is_internal);
+        if self.internal == Some(true) {
+            // Another page must not be saved under the name of a missing download.
             settings.fallback = None;
             settings.try_files.clear();
         }

@@ -78,6 +78,9 @@ pub struct SiteSettings {
     /// The address lists of the enclosing tables that apply besides `allow` and `deny`.
     #[serde(skip)]
     pub outer_addresses: Vec<AddressFilter>,
+    /// Whether these are the settings of a route with `internal = true`.
+    #[serde(skip)]
+    pub is_internal: bool,
     /// Whether this site is the `tls.default-site`.
     #[serde(skip)]
     pub is_default: bool,

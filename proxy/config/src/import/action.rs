@@ -190,7 +190,7 @@ impl<'a> Action<'a> {
 
     /// Returns the keys of its access control.
     pub(super) fn checks(&self) -> Keys {
-        self.keys.select(&["allow", "deny", "basic-auth", "forward-auth"])
+        self.keys.select(&["allow", "deny", "basic-auth", "forward-auth", "internal"])
     }
 
     /// Estimates the memory of a copy in bytes.

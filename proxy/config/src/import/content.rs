@@ -112,14 +112,14 @@ impl<'a, 'b> Handlers<'a, 'b> {
                     // Servers often include the location for `auth_request` without using it.
                     let is_for_login = matches!(location.kind, Kind::Exact(_))
                         && scope.with_value("proxy_pass_request_body", "off").is_some();
-                    if !self.internal_targets.contains(&std::ptr::from_ref(*directive))
-                        && !hides_dotfiles
-                        && !is_for_login
+                    if self.internal_targets.contains(&std::ptr::from_ref(*directive))
+                        || hides_dotfiles
+                        || is_for_login
                     {
-                        let reason = "clients get 404, and X-Accel-Redirect is not followed";
-                        self.notes.needed(internal, reason);
+                        self.error(directive, 404, scope, &state)?
+                    } else {
+                        self.internal(location, internal, &state)?
                     }
-                    self.error(directive, 404, scope, &state)?
                 }
                 None => self.enter(location, state)?,
             };
@@ -136,6 +136,29 @@ impl<'a, 'b> Handlers<'a, 'b> {
             Ok(action)
         });
         result.unwrap_or_else(|reason| Action::refusal(directive, reason, self.notes))
+    }
+
+    /// Returns the action for an `internal` location that only `X-Accel-Redirect` can reach.
+    fn internal(
+        &self,
+        location: &Location<'a>,
+        source: &'a Directive,
+        state: &State<'a>,
+    ) -> Result<Action<'a>, Note> {
+        // The location for all paths gives the site its destination.
+        let is_for_all = matches!(location.kind, Kind::Server) || location.kind.path() == Some("/");
+        let refusal = self.error(location.directive, 404, &location.scope, state)?;
+        // `error_page` may give clients another answer than an internal route does.
+        if !is_for_all
+            && refusal.status() == Some(404)
+            && let Ok(mut action) = self.enter(location, state.clone())
+            && (action.serves_files() || action.is_upstream())
+        {
+            action.keys.set("internal", true);
+            return Ok(action);
+        }
+        self.notes.needed(source, "clients get 404, and X-Accel-Redirect is not followed to it");
+        Ok(refusal)
     }
 
     /// Returns the action after an internal redirect by `source` to a named location or a path.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::action::{Action, Keys};
+use super::directives::Context;
 use super::explore::Check;
 use super::media_types::MediaTypes;
 use super::notes::{Note, Notes};
@@ -252,6 +253,17 @@ fn response_header(
     None
 }
 
+/// Whether the server has an `internal` location that is not just one page.
+fn has_internal_directory(scope: &Scope<'_>) -> bool {
+    let server = scope.levels().find(|level| level.context() == Context::Server);
+    let locations = server.map(|server| server.own("location")).unwrap_or_default();
+    let is_match = |location: &&Directive| {
+        let is_exact = location.arguments().first().is_some_and(|it| it.starts_with('='));
+        !is_exact && location.children().iter().any(|child| child.name == "internal")
+    };
+    scope.budget().step(locations.len()) && locations.iter().any(is_match)
+}
+
 /// Returns the header keys for requests to an upstream. `module` is `proxy` or `grpc`.
 pub(super) fn forwarded(
     scope: &Scope<'_>,
@@ -283,9 +295,14 @@ pub(super) fn forwarded(
                 return Err(Note::refused(directive, "WebSockets would reach the upstream"));
             }
         } else if matches!(&*lower, "x-sendfile-type" | "x-accel-mapping") && !value.is_empty() {
-            notes.needed(directive, "it is removed, because X-Accel-Redirect is not followed");
-            remove.push(name);
-            continue;
+            if !has_internal_directory(scope) {
+                let reason =
+                    "it is removed, because X-Accel-Redirect needs a route with `internal`";
+                notes.needed(directive, reason);
+                remove.push(name);
+                continue;
+            }
+            notes.changed(directive, "X-Accel-Redirect reaches only the routes with `internal`");
         }
         if is_automatic(name) || lower == "host" {
             continue;
@@ -334,7 +351,12 @@ pub(super) fn forwarded(
     keys.set_list("forward-auth-headers", copy);
     keys.set_list("add-request-headers", add);
     keys.set_list("remove-request-headers", remove);
-    keys.set_list("remove-headers", hidden.filter(|name| !is_automatic(name)).collect());
+    // nginx follows this header even if it is hidden, and the proxy only unless it is removed.
+    let is_redirect = |name: &&str| name.eq_ignore_ascii_case("x-accel-redirect");
+    let hidden = hidden.filter(|name| !is_automatic(name) && !is_redirect(name));
+    let ignored = scope.all(&format!("{module}_ignore_headers")).iter();
+    let ignored = ignored.flat_map(|ignore| ignore.arguments()).find(is_redirect);
+    keys.set_list("remove-headers", hidden.chain(ignored).collect());
     Ok(keys)
 }
 

@@ -74,7 +74,8 @@ pub(super) fn isolate(
     let site_refuses = root.is_none_or(|root| refuses(&routes[root].action));
     for (index, (route, member)) in routes.iter_mut().zip(members).enumerate() {
         // Such a prefix comes before the patterns by default.
-        let checks = member.keys.select(&["allow", "deny", "basic-auth", "forward-auth"]);
+        let checks =
+            member.keys.select(&["allow", "deny", "basic-auth", "forward-auth", "internal"]);
         let is_protected = refuses(&route.action)
             || (!route.action.checks().is_empty() && (site_refuses || !checks.is_empty()));
         if reopening.contains(&index) {
@@ -141,11 +142,12 @@ impl<'b> LowerRoutes<'_, 'b> {
 
 /// Returns the keys of the restrictions that a route simply replaces, each with the value that
 /// lifts it.
-fn lifting_values() -> [(&'static str, Value); 4] {
+fn lifting_values() -> [(&'static str, Value); 5] {
     [
         ("plain", "serve".into()),
         ("basic-auth", "off".into()),
         ("forward-auth", "off".into()),
+        ("internal", false.into()),
         ("rate-limits", empty_list()),
     ]
 }

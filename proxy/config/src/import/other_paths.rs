@@ -42,6 +42,7 @@ pub(super) fn report<'a>(first: &[Entry<'a>], entries: &[Entry<'a>], notes: &Not
         locations.report(action, &entry.common_prefix(), true, is_restricted);
     }
     entries.iter().for_each(|entry| locations.report_directory(entry));
+    report_internal_directories(entries, notes);
     for (entry, action) in actions(first).chain(actions(entries)) {
         for name in &action.tried {
             let prefix = entry.common_prefix();
@@ -93,6 +94,32 @@ pub(super) fn report<'a>(first: &[Entry<'a>], entries: &[Entry<'a>], notes: &Not
                 !matches!(entry.matcher, Matcher::Prefix { skips_patterns: Some(false) });
             for url in outer.chain(inner) {
                 locations.report(action, url, has_patterns, differs);
+            }
+        }
+    }
+}
+
+/// Reports the `internal` locations whose files nginx also serves under another path.
+fn report_internal_directories(entries: &[Entry<'_>], notes: &Notes) {
+    let is_internal = |action: &Action<'_>| action.keys.get("internal").is_some();
+    // The directory of a location, and the prefix of its paths.
+    let place = |entry: &Entry<'_>, action: &Action<'_>| {
+        let prefix = entry.common_prefix();
+        let below = action.mapped_prefix().unwrap_or(&prefix);
+        (format!("{}{below}", action.to().trim_end_matches('/')), prefix)
+    };
+    let files = || actions(entries).filter(|(_, action)| action.serves_files());
+    for (entry, action) in files().filter(|(_, action)| is_internal(action)) {
+        let (directory, prefix) = place(entry, action);
+        for (other_entry, other) in files().take_while(|_| notes.budget.step(8)) {
+            let (other_directory, other_prefix) = place(other_entry, other);
+            if let Some(rest) = directory.strip_prefix(&other_directory)
+                && !is_internal(other)
+                && format!("{other_prefix}{rest}") != prefix
+            {
+                let reason = format!("{} no longer serves these files", other.source.position);
+                notes.needed(action.source, reason);
+                break;
             }
         }
     }

@@ -92,6 +92,12 @@ impl<'a> Report<'a> {
                 self.add_limits(&resolution, &head, &config.limits);
                 let preflight = resolution.preflight(&head);
                 let checks = resolution.access_checks(&head.uri);
+                if let Some(check) = checks.iter().find(|check| check.access.is_internal)
+                    && preflight.is_none()
+                {
+                    let name = format!("internal of {}", self.owner(check.owner));
+                    self.add_check(name, Err::<&str, _>(ForwardError::InternalRoute));
+                }
                 checks.iter().for_each(|check| self.add_addresses(check));
                 for check in checks.iter().filter(|_| preflight.is_none()) {
                     self.add_logins(check, &head).await;
@@ -136,6 +142,7 @@ impl<'a> Report<'a> {
             PathKind::Protected(uri) => (uri.path(), ", only for its checks"),
             PathKind::File { uri, .. } => (uri.path(), ", the file's own URL"),
             PathKind::Withheld(uri) => (uri.path(), ", a file that is not sent"),
+            PathKind::Internal => ("an internal file", ", which is not sent"),
         };
         self.add_path(path, remark, other.entry);
     }

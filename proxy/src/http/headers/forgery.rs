@@ -34,6 +34,10 @@ impl ForgeryFilter {
         }
     }
 
+    pub(crate) fn is_for_load_balancer(&self) -> bool {
+        self.is_load_balancer
+    }
+
     /// Removes the forged headers of a request, and counts its earlier passes.
     ///
     /// # Errors

@@ -3,9 +3,11 @@
 use std::ops::Deref;
 use std::rc::Rc;
 
-use http::header::{COOKIE, HOST};
+use http::header::{
+    CONTENT_LENGTH, CONTENT_TYPE, COOKIE, EXPECT, HOST, TRAILER, TRANSFER_ENCODING, UPGRADE,
+};
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, Request, Uri, Version};
+use http::{HeaderName, HeaderValue, Method, Request, Uri, Version};
 use hyper::upgrade::OnUpgrade;
 
 use super::loops::Passes;
@@ -48,6 +50,17 @@ impl RequestHead {
         let mut head = Self::new(self.parts.clone(), self.passes, self.names);
         head.replace_uri(uri);
         head
+    }
+
+    /// Turns this into a GET without a body. A HEAD request keeps its method.
+    pub(crate) fn make_get(&mut self) {
+        if self.method != Method::HEAD {
+            self.parts.method = Method::GET;
+        }
+        self.parts.extensions.remove::<OnUpgrade>();
+        for name in [CONTENT_LENGTH, CONTENT_TYPE, EXPECT, TRAILER, TRANSFER_ENCODING, UPGRADE] {
+            self.remove(&name);
+        }
     }
 
     /// Changes the URI that routes and destinations see, but not `$request_uri`.

@@ -123,3 +123,34 @@ fn error_pages_are_translated_only_if_they_stay_as_public_as_they_were() {
         imported.assert_note("as 404.html; put all error pages in one new directory");
     }
 }
+
+#[test]
+fn an_internal_location_becomes_an_internal_route() {
+    let application = "location / {
+        proxy_pass http://a; proxy_set_header X-Sendfile-Type X-Accel-Redirect; }";
+    let protected = "location /protected/ { internal; alias /srv/media/private/; }";
+    let imported = Imported::server(&format!(
+        "{application} {protected} location /protected/logos/ {{ proxy_pass http://b; }}"
+    ));
+    imported.assert_settings(
+        "/protected/",
+        "to = 'files:/srv/media/private'\ninternal = true",
+        &[],
+    );
+    imported.assert_settings("/protected/logos/", "internal = false", &[]);
+    assert!(imported.text.contains("X-Sendfile-Type: X-Accel-Redirect"), "{}", imported.text);
+    imported.assert_note("reaches only the routes with `internal`");
+    assert_eq!(imported.notes.len(), 1, "{:?}", imported.notes);
+
+    let guest = "location /guest/ { proxy_pass http://b; proxy_ignore_headers X-Accel-Redirect; }";
+    Imported::server(&format!("{application} {protected} {guest}")).assert_settings(
+        "/guest/",
+        "remove-headers = ['X-Accel-Redirect']",
+        &[],
+    );
+
+    let media = "location /media/ { alias /srv/media/; }";
+    Imported::server(&format!("{application} {protected} {media}"))
+        .assert_note("no longer serves these files");
+    Imported::server("location /a/ { internal; return 200; }").assert_note("is not followed to it");
+}

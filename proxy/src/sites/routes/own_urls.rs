@@ -62,7 +62,7 @@ impl Routes {
     }
 
     /// Whether a decoded path matches the path and the pattern of a route, whichever route wins.
-    fn covers(&self, entry: &RouteEntry, path: &[u8]) -> bool {
+    pub(super) fn covers(&self, entry: &RouteEntry, path: &[u8]) -> bool {
         entry.matches_path(path)
             && (entry.selector.regex.is_none()
                 || self.are_listed()

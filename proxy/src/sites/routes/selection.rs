@@ -50,6 +50,9 @@ pub(crate) enum PathKind {
     /// An own URL of a file that counts as missing, because the route has another destination.
     /// Its checks still apply, since a fallback upstream may answer with that file.
     Withheld(Uri),
+    /// A file counts as missing, because it belongs to this `internal` route. No check applies,
+    /// since a refusal would show that the file exists.
+    Internal,
 }
 
 impl<'a> Selection<'a> {
@@ -75,7 +78,7 @@ impl<'a> Selection<'a> {
 impl OtherPath<'_> {
     /// Whether the limits of the route apply.
     pub(crate) fn has_limits(&self) -> bool {
-        !matches!(self.kind, PathKind::Rerouted(_))
+        !matches!(self.kind, PathKind::Rerouted(_) | PathKind::Internal)
     }
 
     /// Returns the URI if the route's refusal, access control and TLS requirement apply.
@@ -84,7 +87,9 @@ impl OtherPath<'_> {
             PathKind::Protected(uri) | PathKind::File { uri, .. } | PathKind::Withheld(uri) => {
                 Some(uri)
             }
-            PathKind::Reading | PathKind::Rival(_) | PathKind::Rerouted(_) => None,
+            PathKind::Reading | PathKind::Rival(_) | PathKind::Rerouted(_) | PathKind::Internal => {
+                None
+            }
         }
     }
 }

@@ -200,7 +200,9 @@ impl<'a> Contest<'a> {
         let mut candidates = self.order.iter().copied().filter(|&it| roles[it].has_destination());
         let first = candidates.next()?;
         // Protecting a directory must not send the source of the scripts that a pattern forwards.
+        // In an internal directory, such a name is that of a download.
         if roles[first].target == Some(Target::Files)
+            && !roles[first].stance(Restriction::Internal).is_own
             && self.matches.prefixes.contains(&first)
             && let Some(pattern) = candidates.find(|it| self.matches.patterns.contains(it))
             && matches!(roles[pattern].target, Some(Target::Upstream | Target::Reroute))

@@ -10,6 +10,7 @@ pub enum Restriction {
     Deny,
     Password,
     Service,
+    Internal,
     RateLimits,
     /// `plain = "redirect"`.
     Tls,
@@ -28,7 +29,7 @@ pub struct Role {
     pub(super) adjusts: bool,
     pub(super) rewrites: bool,
     /// Indexed by [`Restriction`].
-    stances: [Stance; 6],
+    stances: [Stance; 7],
     pub(super) states_exemption: bool,
     /// Its refusal and access control, unless it has none or only the site's.
     pub(super) own_access: Option<Box<Restrictions>>,
@@ -57,9 +58,17 @@ pub(super) struct Stance {
 }
 
 impl Restriction {
-    pub(super) const ALL: [Self; 6] =
-        [Self::Allow, Self::Deny, Self::Password, Self::Service, Self::RateLimits, Self::Tls];
-    pub(super) const ACCESS: [Self; 4] = [Self::Allow, Self::Deny, Self::Password, Self::Service];
+    pub(super) const ALL: [Self; 7] = [
+        Self::Allow,
+        Self::Deny,
+        Self::Password,
+        Self::Service,
+        Self::Internal,
+        Self::RateLimits,
+        Self::Tls,
+    ];
+    pub(super) const ACCESS: [Self; 5] =
+        [Self::Allow, Self::Deny, Self::Password, Self::Service, Self::Internal];
 }
 
 impl Role {
@@ -89,6 +98,11 @@ impl Role {
                 settings.forward_auth.as_ref(),
                 site.forward_auth.as_ref(),
             ),
+            Stance {
+                is_stated: rule.internal.is_some(),
+                is_own: settings.is_internal,
+                is_in_effect: settings.is_internal,
+            },
             // Equal limits of a route and its site still have separate counters.
             Stance {
                 is_stated: rule.rate_limits.is_some(),

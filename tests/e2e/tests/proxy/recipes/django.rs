@@ -27,7 +27,10 @@ fn django_gets_whole_uploads_and_slow_clients_occupy_no_worker() {
     let python = tool::python(&["django", "gunicorn"]);
     let testbed = Testbed::start();
     let directory = tempfile::tempdir().unwrap();
-    testbed::write_files(directory.path(), &["mysite/static/site.css".into()]);
+    testbed::write_files(
+        directory.path(),
+        &["mysite/static/site.css".into(), "mysite/private/a b.pdf".into()],
+    );
     let [upstream] = address::free();
     let mut command = Command::new(python);
     // One synchronous worker, which is never restarted: any request that stalls blocks the site.
@@ -56,6 +59,17 @@ fn django_gets_whole_uploads_and_slow_clients_occupy_no_worker() {
     assert_received(&client.send(&Request::new("GET", HOST, "/describe")).unwrap(), b"");
     for finish in stalled {
         assert_received(&finish(), &body);
+    }
+
+    for version in [Version::Http11, Version::Http2] {
+        let mut get =
+            |path| client.send(&Request { version, ..Request::new("GET", HOST, path) }).unwrap();
+        let file = get("/download?name=a+b.pdf");
+        assert_eq!(file.body, b"file mysite/private/a b.pdf");
+        assert_eq!(file.header("content-type"), Some("application/pdf"));
+        assert_eq!(file.header("content-disposition"), Some("attachment"));
+        assert!(get("/download?name=../static/site.css").body.starts_with(b"502"));
+        assert!(get("/protected/a%20b.pdf").body.starts_with(b"404"));
     }
 
     drop(gunicorn);

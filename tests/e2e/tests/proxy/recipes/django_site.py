@@ -1,4 +1,4 @@
-"""A Django project in one file. Its view describes the request that it received."""
+"""A Django project in one file. One view describes its request, and one allows downloads."""
 
 import hashlib
 
@@ -21,5 +21,14 @@ def describe(request):
     return HttpResponse(f"{request.scheme} {len(request.body)} {digest}")
 
 
-urlpatterns = [path("describe", describe)]
+def download(request):
+    """Trusts the name, as a careless application would."""
+    headers = {
+        "X-Accel-Redirect": f"/protected/{request.GET['name']}",
+        "Content-Disposition": "attachment",
+    }
+    return HttpResponse(content_type="", headers=headers)
+
+
+urlpatterns = [path("describe", describe), path("download", download)]
 application = get_wsgi_application()
