@@ -4,7 +4,7 @@ use std::io::Read;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use hsm_e2e::{Program, Stack, run, tool, wait};
+use hsm_e2e::{Program, Stack, Upstream, run, tool, wait};
 use rustix::process::Signal;
 
 /// How long clients make connections, in seconds.
@@ -39,12 +39,24 @@ fn output(program: &mut Program) -> String {
 #[ignore = "needs h2load, wrk"]
 fn engines_are_restarted_in_turn_under_load_and_no_request_fails() {
     let [h2load, wrk, curl] = tool::require_all(["h2load", "wrk", "curl"]);
-    let stack = Stack::start();
+    // The built-in page closes connections after two idle seconds, and h2load repeats no request.
+    let upstream = Upstream::start();
+    let stack = Stack::in_front_of(&upstream.url());
     let url = stack.url("/");
     // Twenty new connections per second, each with a full handshake and five requests.
     let mut http2 = Program::start(
         Command::new(h2load)
-            .args(["-n", "2500", "-c", "500", "-r", "20", "--rate-period=1s", &url])
+            .args([
+                "-n",
+                "2500",
+                "-c",
+                "500",
+                "-r",
+                "20",
+                "--rate-period=1s",
+                "--groups=X25519",
+                &url,
+            ])
             .stdout(Stdio::piped()),
     );
     // A new connection for each request. Without the delay, wrk would occupy all cores.

@@ -93,7 +93,8 @@ fn command(cell: &Cell, url: &str, seconds: u64) -> Command {
     let options = match cell.tool {
         // Without `-r`, ab exits at the first error. `-t` alone also limits it to 50,000 requests.
         Tool::Ab => format!("-q -d -r -c {clients} -t {seconds} -n 2000000"),
-        Tool::H2load => format!("--h1 -c {clients} -n {H2LOAD_REQUESTS}"),
+        // h2load ignores the groups in `openssl.cnf`, and P-384 would overload it.
+        Tool::H2load => format!("--h1 --groups=X25519 -c {clients} -n {H2LOAD_REQUESTS}"),
         // Without `-host`, hey sends the port as part of the server name.
         Tool::Hey => format!("-host localhost -c {clients} -z {seconds}s"),
         // The empty address disables the REST API, which has a fixed port.
