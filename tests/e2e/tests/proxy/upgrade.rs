@@ -53,7 +53,7 @@ fn another_process_takes_over_under_load_and_one_that_fails_does_not() {
 }
 
 /// A download and an upload through one process, both stopped halfway.
-struct Transfers {
+pub(crate) struct Transfers {
     download: TcpStream,
     upload: TcpStream,
 }
@@ -62,7 +62,7 @@ impl Transfers {
     /// More than the sockets buffer.
     const DOWNLOAD: u64 = 64 << 20;
 
-    fn start(address: SocketAddr, upstream: &Upstream) -> Self {
+    pub(crate) fn start(address: SocketAddr, upstream: &Upstream) -> Self {
         let requests = upstream.requests();
         let [download, upload] = [
             format!("GET /bytes/{} HTTP/1.1\r\nHost: a\r\n\r\n", Self::DOWNLOAD),
@@ -79,7 +79,7 @@ impl Transfers {
     }
 
     /// Returns whether the download and the upload succeed.
-    fn finish(mut self) -> [bool; 2] {
+    pub(crate) fn finish(mut self) -> [bool; 2] {
         let downloaded = io::copy(&mut self.download.take(Self::DOWNLOAD), &mut io::sink());
         let mut response = String::new();
         let _ =
@@ -106,7 +106,7 @@ fn transfers_survive_three_upgrades_and_no_old_process_outlives_the_service() {
     for index in 0..3 {
         // Until its predecessor has stopped accepting, either could get the transfers.
         wait::eventually("the previous process drains", || {
-            accepts_alone(plain, &successors[index])
+            accepts_alone(plain, successors[index].0)
         });
         transfers.push(Transfers::start(plain, &upstream));
         successors[index].signal(Signal::USR2);
@@ -129,10 +129,10 @@ fn transfers_survive_three_upgrades_and_no_old_process_outlives_the_service() {
 }
 
 /// Whether no other process has the listener at this address open.
-fn accepts_alone(address: SocketAddr, process: &Orphan) -> bool {
+pub(crate) fn accepts_alone(address: SocketAddr, pid: i32) -> bool {
     let filter = format!("sport = :{}", address.port());
     let listeners = run(Command::new(tool::require("ss")).args(["-Hltnp", &filter])).success();
-    listeners.matches("pid=").count() == listeners.matches(&format!("pid={},", process.0)).count()
+    listeners.matches("pid=").count() == listeners.matches(&format!("pid={pid},")).count()
 }
 
 #[test]

@@ -4,8 +4,11 @@
 use std::process::Command;
 use std::time::Duration;
 
+use hsm_e2e::front::configuration;
 use hsm_e2e::{ProxyProcess, Stack, Upstream, address, binary, tool, wait};
 use rustix::process::{Pid, Signal, kill_process};
+
+use crate::upgrade::{Transfers, accepts_alone};
 
 /// The processes that a process has started or adopted.
 fn children(pid: i32) -> Vec<i32> {
@@ -50,5 +53,41 @@ fn a_container_outlives_the_process_that_it_began_with() {
         assert!(proxy.get(&stack, &curl).contains("/hello"));
     }
     signal(Signal::TERM);
+    assert_eq!(proxy.program().wait(Duration::from_secs(60)), Some(0));
+}
+
+#[test]
+#[ignore = "needs privileged, iproute2"]
+fn signals_reach_the_serving_process_while_its_parent_finishes_transfers() {
+    tool::require_privileged();
+    let upstream = Upstream::start();
+    let directory = tempfile::tempdir().unwrap();
+    let stack = Stack::start();
+    let mut container = Command::new("unshare");
+    container.args(["--pid", "--fork", "--kill-child", "--mount-proc"]).arg(binary("hsm-proxy"));
+    let [tls, plain] = address::free();
+    let to = upstream.url();
+    let text = configuration(&stack, &directory.path().join("localhost.pem"), tls, &to);
+    let text = text.replace("[hsm]", &format!("plain-listen = ['{plain}']\n[hsm]"));
+    let text = format!("{text}[[site]]\nhost = '*'\nplain = 'serve'\nto = '{to}'\n");
+    let mut proxy = ProxyProcess::run(container, tls, &stack, directory.path(), &text);
+    let unshare_pid = proxy.program().pid().as_raw_pid();
+    let [init_pid] = children(unshare_pid)[..] else { panic!("one process is in the container") };
+    let signal = |signal| kill_process(Pid::from_raw(init_pid).unwrap(), signal).unwrap();
+
+    let mut transfers = Vec::new();
+    let mut serving = init_pid;
+    for _ in 0..3 {
+        signal(Signal::USR2);
+        assert!(proxy.next_message().starts_with("MAINPID="), "another process takes over");
+        [serving] = children(serving).try_into().unwrap();
+        wait::eventually("the previous process drains", || accepts_alone(plain, serving));
+        transfers.push(Transfers::start(plain, &upstream));
+    }
+    signal(Signal::TERM);
+    assert_eq!(proxy.next_message(), "STOPPING=1");
+    for transfer in transfers {
+        assert_eq!(transfer.finish(), [true; 2]);
+    }
     assert_eq!(proxy.program().wait(Duration::from_secs(60)), Some(0));
 }
