@@ -146,8 +146,9 @@ fn no_edit_opens_a_path_in_the_program() {
     with_program(|network, _, load| compare_edits(500, network, load));
 }
 
-/// Makes a running proxy serve a site. Each call has another number.
-type Load<'a> = &'a mut dyn FnMut(&Site, usize);
+/// Makes a running proxy serve a site. Each call has another number. Returns false if the program of
+/// another release rejects the site.
+type Load<'a> = &'a mut dyn FnMut(&Site, usize) -> bool;
 
 /// Runs a test with a proxy in this process.
 fn with_proxy(test: impl FnOnce(&mut Network, &Environment, Load<'_>)) {
@@ -162,6 +163,7 @@ fn with_proxy(test: impl FnOnce(&mut Network, &Environment, Load<'_>)) {
         let mut config = config(site);
         config.sites[0].cert = proxy.config().sites.remove(0).cert;
         proxy.reload(&config).unwrap();
+        true
     });
 }
 
@@ -192,6 +194,11 @@ fn with_program(test: impl FnOnce(&mut Network, &Environment, Load<'_>)) {
             environment.configuration(site).replace("[proxy]", RUNNING)
         );
         fs::write(file.with_extension("new"), text).unwrap();
+        let checked =
+            command("check --syntax-only --config").arg(file.with_extension("new")).status();
+        if !checked.unwrap().success() {
+            return false;
+        }
         fs::rename(file.with_extension("new"), &file).unwrap();
         match &proxy {
             None => proxy = Some(Program::start(command("run --config").arg(&file))),
@@ -200,6 +207,7 @@ fn with_program(test: impl FnOnce(&mut Network, &Environment, Load<'_>)) {
         wait::until("the proxy has loaded the site", TEST_TIMEOUT, || {
             network::page(plain, "number").ok().filter(|it| it.contains(&format!("<{number}>")))
         });
+        true
     });
 }
 
@@ -207,7 +215,9 @@ fn compare_edits(sites: u64, network: &mut Network, load: Load<'_>) {
     let mut number = 0;
     edits::compare(generators(sites), |site, requests| {
         number += 1;
-        load(site, number);
+        if !load(site, number) {
+            return Vec::new();
+        }
         let send = |(index, request): (usize, &Request)| {
             let version =
                 if request.scheme == "http" { Version::Http1 } else { VERSIONS[index % 3] };
@@ -224,7 +234,7 @@ fn compare_responses(sites: u64, network: &mut Network, environment: &Environmen
     for (number, mut generator) in generators(sites).enumerate() {
         let site = generator.site();
         let Some(explainer) = parse(&site, environment, &mut report) else { continue };
-        load(&site, number);
+        assert!(load(&site, number), "the program rejects:\n{}", site.text());
         for index in 0..10 {
             let request = generator.request(&site);
             let model = Model::new(&site, &request);
