@@ -53,7 +53,7 @@ pub(super) fn start_proxy(
         Service::Https if settings.application => (
             format!("listen = ['{address}']"),
             site_tables(settings, certificates.filter(|it| it.site == settings.site))
-                + &application(settings.site),
+                + &application(settings.site, &format!("http://{upstream}")),
         ),
         Service::Https => (format!("listen = ['{address}']"), site_tables(settings, certificates)),
         Service::Website { workers, buffers_responses } => (
@@ -119,8 +119,9 @@ pub(super) fn start_proxy(
 }
 
 /// Returns the end of the application's `[[site]]` table, and its routes.
-fn application(site: Site) -> String {
-    let route = |path| format!("[[route]]\nsite = '{}'\npath = '{path}'\n", site.host());
+fn application(site: Site, to: &str) -> String {
+    let route =
+        |path| format!("[[route]]\nsite = '{}'\npath = '{path}'\nto = '{to}'\n", site.host());
     format!(
         "add-headers = {:?}\n{}{}compress = ['gzip']\n",
         ADDED_HEADERS.map(|(name, value)| format!("{name}: {value}")),
