@@ -40,10 +40,10 @@ impl ExposedFiles {
             return Self::default();
         }
         let mut by_target = HashMap::<_, Vec<_>>::new();
-        let targets: HashMap<_, _> =
+        let targets: BTreeMap<_, _> =
             resolve(roots.into_iter().map(Path::to_owned).collect()).collect();
         let mut warnings = internal::warnings(config, &targets);
-        for (root, target) in BTreeMap::from_iter(targets) {
+        for (root, target) in targets {
             by_target.entry(target).or_default().push(root);
         }
         let dotfile_roots = LazyCell::new(|| with_dotfiles(config));

@@ -1,7 +1,7 @@
 //! Warns about public directories that contain an `internal` one and that routing can't separate
 //! from it.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::config::{Config, Destination, RouteRule};
@@ -17,7 +17,7 @@ struct Directory {
 }
 
 /// `targets` has the canonical form of each root that exists.
-pub(super) fn warnings(config: &Config, targets: &HashMap<PathBuf, PathBuf>) -> Vec<String> {
+pub(super) fn warnings(config: &Config, targets: &BTreeMap<PathBuf, PathBuf>) -> Vec<String> {
     if config.route_rules.iter().all(|rule| rule.internal != Some(true)) {
         return Vec::new();
     }

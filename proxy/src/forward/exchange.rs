@@ -207,10 +207,7 @@ async fn forward(
 
     let policy = site.policy_of(permit.route());
     check_upgrade(client, policy, &parts, &body)?;
-    if let Some(timeout) = policy.longest_timeout() {
-        client.activity.extend_stall_timeout(timeout);
-        *stall = policy.stall.unwrap_or(*stall);
-    }
+    apply_timeouts(client, policy, stall);
     let version = parts.version;
     // A page has another policy, but no request for an upstream.
     let expanded = permit.response_policy().expand(&info, &parts);
@@ -231,7 +228,8 @@ async fn forward(
         charge: charge.as_ref(),
         kept_headers: None,
     };
-    let copy = site.routes.has_internal().then(|| internal_redirect::copy_request(&parts));
+    let may_redirect = site.routes.has_internal() && matches!(permit.answer(), Answer::Upstream(_));
+    let copy = may_redirect.then(|| internal_redirect::copy_request(&parts));
     let result = 'answer: {
         let redirecting = match respond(&context, parts, body).await {
             Ok(response) if internal_redirect::is_requested(&response, policy) => {
@@ -341,6 +339,15 @@ fn check_upgrade(
         return Err(ForwardError::BadRequest("an upgrade with a body"));
     }
     Ok(())
+}
+
+/// Gives the connection and `stall` the timeouts of a site or route that has its own.
+#[inline]
+fn apply_timeouts(client: &Client, policy: &HttpPolicy, stall: &mut Duration) {
+    if let Some(timeout) = policy.longest_timeout() {
+        client.activity.extend_stall_timeout(timeout);
+        *stall = policy.stall.unwrap_or(*stall);
+    }
 }
 
 /// Records an admitted request for its route, before it is changed for the upstream.

@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderName, Response, StatusCode, Uri};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use tracing::warn;
 
-use super::{RequestContext, finish, log_failure, refuse, respond};
+use super::{RequestContext, apply_timeouts, finish, log_failure, refuse, respond};
 use crate::forward::access::AccessRequest;
 use crate::forward::admission::{admit_redirect, is_plain};
 use crate::forward::recorder::RequestRecord;
@@ -106,10 +106,7 @@ pub(super) async fn follow(
         }
     };
     let policy = site.policy_of(permit.route());
-    if let Some(timeout) = policy.longest_timeout() {
-        client.activity.extend_stall_timeout(timeout);
-        *stall = policy.stall.unwrap_or(*stall);
-    }
+    apply_timeouts(client, policy, stall);
     let expanded = permit.response_policy().expand(info, &head);
     let context = RequestContext {
         permit: &permit,

@@ -96,6 +96,10 @@ impl RouteEntry {
 
 /// Returns a root without repeated and final slashes.
 fn without_slash(root: &Path) -> Vec<u8> {
-    let names = root.iter().filter(|name| *name != "/");
-    names.flat_map(|name| [b"/", name.as_bytes()].concat()).collect()
+    let mut bytes = Vec::with_capacity(root.as_os_str().len());
+    for name in root.iter().filter(|name| *name != "/") {
+        bytes.push(b'/');
+        bytes.extend_from_slice(name.as_bytes());
+    }
+    bytes
 }
