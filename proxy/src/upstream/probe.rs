@@ -9,7 +9,9 @@ use rustls::sign::CertifiedKey;
 
 use super::stream::is_refusal;
 use super::tls::ClientTls;
-use crate::config::{ProxyProtocol, UpstreamProtocol, UpstreamScheme, UpstreamSettings};
+use crate::config::{
+    KeyExchangeGroup, ProxyProtocol, UpstreamProtocol, UpstreamScheme, UpstreamSettings,
+};
 use crate::file_loader::FileLoader;
 use crate::outgoing::trust::TrustError;
 use crate::peers::postgres;
@@ -24,20 +26,21 @@ pub(crate) struct UpstreamProbe {
 
 impl UpstreamProbe {
     /// Creates a probe for the servers of `settings`. It sends a PROXY header if one is configured,
-    /// and uses TLS for `https://` servers.
+    /// and uses TLS for `https://` servers. `groups` is `tls.groups`.
     ///
     /// # Errors
     ///
     /// [`TrustError`] if there are no trust anchors.
     pub(crate) fn from_settings(
         settings: &UpstreamSettings,
+        groups: &[KeyExchangeGroup],
         client_cert: Option<Arc<CertifiedKey>>,
     ) -> Result<Self, TrustError> {
         // Without a request, the name in the certificate may be unknown.
         let is_secure = !settings.tls_name_follows_host()
             && settings.servers.iter().any(|server| server.scheme() == UpstreamScheme::Https);
         let tls = is_secure
-            .then(|| ClientTls::new(settings, &[], client_cert, &FileLoader::default()))
+            .then(|| ClientTls::new(settings, groups, client_cert, &FileLoader::default()))
             .transpose()?;
         Ok(Self {
             tls: tls.map(Arc::new),

@@ -14,8 +14,8 @@ use rustls::sign::CertifiedKey;
 
 use super::{CONFIGURATION, Entry, Rule};
 use crate::config::{
-    Config, Destination, UpstreamAddress, UpstreamProtocol, UpstreamScheme, UpstreamSettings,
-    UpstreamUrl,
+    Config, Destination, KeyExchangeGroup, UpstreamAddress, UpstreamProtocol, UpstreamScheme,
+    UpstreamSettings, UpstreamUrl,
 };
 use crate::finding::{Finding, Kind};
 use crate::http::authority::without_brackets;
@@ -98,11 +98,12 @@ pub(super) fn unreachable_upstreams(
     let mut failures = BTreeMap::new();
     for (name, server) in servers.iter().take(MAX_PROBED_SERVERS) {
         let server = server.clone();
+        let groups = config.tls.groups.clone().unwrap_or_default();
         let sender = sender.clone();
         let server_name = name.clone();
         // The thread is detached, because name resolution may block indefinitely.
         let started = thread::Builder::new().name("reach".to_owned()).spawn(move || {
-            let _ = sender.send((server_name, probe(&server)));
+            let _ = sender.send((server_name, probe(&server, &groups)));
         });
         match started {
             Ok(_detached) => drop(failures.insert(name.clone(), "no answer within 5 s".to_owned())),
@@ -147,7 +148,7 @@ fn checked_name(upstream: &UpstreamSettings, url: &UpstreamUrl) -> String {
 }
 
 /// Connects to a server. One reachable address is enough.
-fn probe(server: &Server) -> Result<(), String> {
+fn probe(server: &Server, groups: &[KeyExchangeGroup]) -> Result<(), String> {
     let failed = |error: std::io::Error| error.to_string();
     match &server.location {
         UpstreamAddress::Unix(path) => UnixStream::connect(path).map(drop).map_err(failed),
@@ -156,8 +157,9 @@ fn probe(server: &Server) -> Result<(), String> {
             let addresses: Vec<_> = (host, *port).to_socket_addrs().map_err(failed)?.collect();
             let stream = connect_blocking(&addresses, CONNECT_TIMEOUT).map_err(failed)?;
             let Some(upstream) = &server.upstream else { return Ok(()) };
-            let upstream_probe = UpstreamProbe::from_settings(upstream, server.client_cert.clone())
-                .map_err(|error| error.to_string())?;
+            let upstream_probe =
+                UpstreamProbe::from_settings(upstream, groups, server.client_cert.clone())
+                    .map_err(|error| error.to_string())?;
             stream.set_read_timeout(Some(CONNECT_TIMEOUT)).map_err(failed)?;
             upstream_probe
                 .run(authority.host(), server.scheme, server.protocol, stream)

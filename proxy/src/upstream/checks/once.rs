@@ -28,7 +28,7 @@ pub(crate) fn check_once(
         // Unusable files are among the start errors.
         let group = ServerGroup::with_client_cert(
             upstream,
-            &[],
+            config.tls.groups.as_deref().unwrap_or_default(),
             Some(&mut load),
             &FileLoader::default(),
             None,
