@@ -62,9 +62,9 @@ pub(crate) struct TargetOptions {
     pub(crate) skip: u64,
     /// The only version to offer. By default, all supported versions are offered.
     pub(crate) version: Option<TlsVersion>,
-    /// The only key exchange group to offer. By default, rustls chooses, and prefers
+    /// The key exchange groups to offer. If there are none, rustls chooses, and prefers
     /// X25519MLKEM768.
-    pub(crate) key_exchange: Option<KeyExchange>,
+    pub(crate) key_exchange: Vec<KeyExchange>,
     /// Whether to resume sessions, which requires a single server name. Each client makes one full
     /// handshake and then resumes with the previous ticket.
     pub(crate) resume: bool,
@@ -111,7 +111,8 @@ impl Target {
         options: &TargetOptions,
         cas: &[PathBuf],
     ) -> Result<Self, TargetError> {
-        Self::with_group(options, options.key_exchange.map(KeyExchange::group), cas)
+        let groups: Vec<_> = options.key_exchange.iter().map(|it| it.group()).collect();
+        Self::with_groups(options, &groups, cas)
     }
 
     /// Like [`Self::with_other_cas`], but offers only X25519, with a key share that costs nothing.
@@ -119,17 +120,17 @@ impl Target {
         options: &TargetOptions,
         cas: &[PathBuf],
     ) -> Result<Self, TargetError> {
-        Self::with_group(options, Some(&BasePoint), cas)
+        Self::with_groups(options, &[&BasePoint], cas)
     }
 
-    fn with_group(
+    fn with_groups(
         options: &TargetOptions,
-        group: Option<&'static dyn SupportedKxGroup>,
+        groups: &[&'static dyn SupportedKxGroup],
         other_cas: &[PathBuf],
     ) -> Result<Self, TargetError> {
         let server_names =
             ServerNames::new(&options.server_name, options.numbers.as_ref(), options.skip)?;
-        let provider = Arc::new(provider(group));
+        let provider = Arc::new(provider(groups));
         let verifier = load_verifier(&options.ca, other_cas, &provider, options.verify_one_in)?;
         let verifier = Arc::new(verifier);
         let config = client_config(provider, Arc::clone(&verifier), options.version)
@@ -152,7 +153,7 @@ impl Target {
         options: &TargetOptions,
         cas: &[PathBuf],
     ) -> Result<Self, TargetError> {
-        Self::with_group(options, Some(&HybridBasePoint), cas)
+        Self::with_groups(options, &[&HybridBasePoint], cas)
     }
 
     /// Adds further addresses, which handshakes use in round-robin order. A handshake that gets no
@@ -239,16 +240,15 @@ fn read_certificates(ca: &Path) -> Result<Vec<CertificateDer<'static>>, TargetEr
     Ok(certificates)
 }
 
-fn provider(group: Option<&'static dyn SupportedKxGroup>) -> CryptoProvider {
+fn provider(groups: &[&'static dyn SupportedKxGroup]) -> CryptoProvider {
     let mut provider = aws_lc_rs::default_provider();
-    match group {
-        Some(group) => provider.kx_groups = vec![group],
-        None => {
-            // As in browsers, the second key share is X25519, and not rustls's default of P-384.
-            provider.kx_groups.sort_by_key(|group| group.name() == rustls::NamedGroup::secp384r1);
-            // For servers with the algorithms of CNSA 2.0 only.
-            provider.kx_groups.push(aws_lc_rs::kx_group::MLKEM1024);
-        }
+    if groups.is_empty() {
+        // As in browsers, the second key share is X25519, and not rustls's default of P-384.
+        provider.kx_groups.sort_by_key(|group| group.name() == rustls::NamedGroup::secp384r1);
+        // For servers with the algorithms of CNSA 2.0 only.
+        provider.kx_groups.push(aws_lc_rs::kx_group::MLKEM1024);
+    } else {
+        provider.kx_groups = groups.to_vec();
     }
     provider
 }

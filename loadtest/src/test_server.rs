@@ -115,7 +115,7 @@ impl TestServer {
             numbers: None,
             skip: 0,
             version: None,
-            key_exchange: None,
+            key_exchange: Vec::new(),
             resume: false,
             request: None,
             verify_one_in: NonZeroU32::MIN,

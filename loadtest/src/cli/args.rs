@@ -310,9 +310,10 @@ pub struct LoadArgs {
     /// Offer only this version of TLS.
     #[arg(long, value_name = "VERSION", help_heading = "TLS")]
     tls: Option<TlsVersion>,
-    /// Offer only this key exchange group.
-    #[arg(long, value_name = "GROUP", help_heading = "TLS")]
-    key_exchange: Option<KeyExchange>,
+    /// Offer only these key exchange groups, with a key share for the first. A server that prefers
+    /// another one sends a HelloRetryRequest.
+    #[arg(long, value_name = "GROUP", value_delimiter = ',', help_heading = "TLS")]
+    key_exchange: Vec<KeyExchange>,
     /// Offer only X25519, or the hybrid of --key-exchange, with an X25519 key share that costs the
     /// client nothing and the server as much as usual. With X25519 alone, anyone who sees the
     /// traffic can decrypt it.
@@ -348,11 +349,11 @@ impl LoadArgs {
         ca: &Path,
         other_cas: &[PathBuf],
     ) -> Result<Load, TargetError> {
-        let new_target = match (self.insecure_key_share, self.key_exchange) {
+        let new_target = match (self.insecure_key_share, &self.key_exchange[..]) {
             (false, _) => Target::with_other_cas,
-            (true, None | Some(KeyExchange::X25519)) => Target::with_insecure_key_share,
-            (true, Some(KeyExchange::X25519Mlkem768)) => Target::with_cheap_hybrid_key_share,
-            (true, Some(_)) => return Err(TargetError::KeyShare),
+            (true, [] | [KeyExchange::X25519]) => Target::with_insecure_key_share,
+            (true, [KeyExchange::X25519Mlkem768]) => Target::with_cheap_hybrid_key_share,
+            (true, _) => return Err(TargetError::KeyShare),
         };
         let options = TargetOptions {
             connect: connect.to_owned(),
@@ -361,7 +362,7 @@ impl LoadArgs {
             numbers: self.numbers.clone(),
             skip: self.skip,
             version: self.tls,
-            key_exchange: self.key_exchange,
+            key_exchange: self.key_exchange.clone(),
             resume: self.resume,
             request: self.request.clone(),
             verify_one_in: self.verify_one_in,

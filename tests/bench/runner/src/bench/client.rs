@@ -274,7 +274,20 @@ impl<'a> Client<'a> {
 
     /// Starts full handshakes with TLS 1.3 and X25519. `options` are those of hsm-loadtest.
     pub(crate) fn offer(&self, peer: &Peer, site: Site, options: &str) -> Result<Load, Error> {
-        let mut command = self.loadtest_without_limit(&Scenario { site, ..HANDSHAKES[0] }, peer)?;
+        self.offer_with_groups(peer, site, "x25519", options)
+    }
+
+    /// Like [`Self::offer`], with these key exchange groups.
+    pub(crate) fn offer_with_groups(
+        &self,
+        peer: &Peer,
+        site: Site,
+        group: &'static str,
+        options: &str,
+    ) -> Result<Load, Error> {
+        let driver = Driver::Handshakes { tls: "1.3", group, resume: false };
+        let scenario = Scenario { site, driver, ..HANDSHAKES[0] };
+        let mut command = self.loadtest_without_limit(&scenario, peer)?;
         command.args(options.split(' '));
         self.start(command)
     }

@@ -27,10 +27,11 @@ use row::Row;
 use xtask::error::Error;
 use xtask::tools;
 
-const LOADS: [(&str, Load); 12] = [
+const LOADS: [(&str, Load); 13] = [
     ("rsa-1x", Load::Rsa { site: Site::Rsa4096, factor: 1.0 }),
     ("rsa-2x", Load::Rsa { site: Site::Rsa4096, factor: 2.0 }),
     ("rsa-5x", Load::Rsa { site: Site::Rsa4096, factor: 5.0 }),
+    ("rsa-5x-retry", Load::Retry { factor: 5.0 }),
     ("rsa3072-2x", Load::Rsa { site: Site::Rsa3072, factor: 2.0 }),
     ("p256-2x", Load::P256 { factor: 2.0 }),
     ("p256-5x", Load::P256 { factor: 5.0 }),
@@ -64,15 +65,34 @@ const MAX_BUSY_THREADS: usize = 20;
 /// How often an invalid row is measured. A row that misses its goal is not repeated.
 const MAX_ATTEMPTS: usize = 4;
 
+/// Like OpenSSL 3.0, these clients send a key share only for X25519, and the proxy prefers P-384.
+const RETRY_GROUPS: &str = "x25519,secp384r1";
+
 #[derive(Clone, Copy)]
 enum Load {
-    Rsa { site: Site, factor: f64 },
-    P256 { factor: f64 },
-    Container { factor: f64 },
+    Rsa {
+        site: Site,
+        factor: f64,
+    },
+    /// RSA-4096, for clients that get a HelloRetryRequest.
+    Retry {
+        factor: f64,
+    },
+    P256 {
+        factor: f64,
+    },
+    Container {
+        factor: f64,
+    },
     Burst,
     Wrk,
-    SlowEngine { delay: Duration, rate: u32 },
-    DistantEngine { delay: Duration },
+    SlowEngine {
+        delay: Duration,
+        rate: u32,
+    },
+    DistantEngine {
+        delay: Duration,
+    },
 }
 
 #[derive(Clone, Copy)]
@@ -106,7 +126,14 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
                 let settings = Settings { scratch: directory.path(), ..testbed.settings() };
                 let client = Client::new(programs, settings.scratch, 1, cores)?;
                 let mut row = Row::new(load_name, server_name);
-                let trial = Trial { bench, settings, client: &client, server, container: None };
+                let trial = Trial {
+                    bench,
+                    settings,
+                    client: &client,
+                    server,
+                    groups: "x25519",
+                    container: None,
+                };
                 trial.measure(load, &mut row)?;
                 if !matches!(server, Server::Ours { .. }) {
                     row.remove_goals();
@@ -145,6 +172,8 @@ struct Trial<'a> {
     settings: Settings<'a>,
     client: &'a Client<'a>,
     server: Server,
+    /// The key exchange groups of a flood's clients.
+    groups: &'static str,
     container: Option<&'a Container>,
 }
 
@@ -159,6 +188,10 @@ impl Trial<'_> {
         let settings = Settings { valgrind: None, ..self.settings };
         match load {
             Load::Rsa { site, factor } => self.flood(settings, site, factor, row),
+            Load::Retry { factor } => {
+                let trial = Trial { groups: RETRY_GROUPS, settings: settings.clone(), ..*self };
+                trial.flood(settings, Site::Rsa4096, factor, row)
+            }
             Load::P256 { factor } => self.flood(settings, Site::P256, factor, row),
             Load::Container { factor } => {
                 tools::require_program("nft", "nftables")?;
@@ -242,10 +275,22 @@ impl Trial<'_> {
         if let Some(container) = self.container {
             container.add_round_trip();
         }
-        let flood = flood::Flood { site, capacity, speed, factor, seconds: self.bench.seconds };
+        let flood = flood::Flood {
+            site,
+            groups: self.groups,
+            capacity,
+            speed,
+            factor,
+            seconds: self.bench.seconds,
+        };
         self.with_cpu_limit(&peer, busy_threads, || {
             flood.measure(self.client, &peer, self.settings.cores, row)
         })?;
+        if matches!(self.server, Server::Ours { .. }) && self.container.is_none() {
+            // The last client has just left, three seconds after the flood.
+            let queue = Cluster::from_settings(&self.settings).proxy_metric("signing_queue")?;
+            row.judge("queue afterwards", queue, Goal::AtMost(0.0));
+        }
         peer.check()
     }
 

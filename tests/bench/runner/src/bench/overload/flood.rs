@@ -41,6 +41,8 @@ const SPEEDUP: std::ops::Range<f64> = 0.65..1.2;
 
 pub(super) struct Flood {
     pub(super) site: Site,
+    /// The key exchange groups of its clients.
+    pub(super) groups: &'static str,
     pub(super) capacity: f64,
     /// The speed of the core while `capacity` was measured.
     pub(super) speed: f64,
@@ -56,13 +58,13 @@ impl Flood {
         cores: &Cores,
         row: &mut Row,
     ) -> Result<(), Error> {
-        let Self { site, capacity, speed, factor, seconds } = *self;
+        let Self { site, groups, capacity, speed, factor, seconds } = *self;
         let offer = |site, rate: f64| {
             let options = format!(
                 "--rate {rate:.1} --duration {seconds}s --timeout {CLIENT_TIMEOUT_MS}ms \
                  --concurrency {MAX_OVERLOAD_CONCURRENCY}"
             );
-            client.offer(peer, site, &options)
+            client.offer_with_groups(peer, site, groups, &options)
         };
         let is_rsa = site != Site::P256;
         let idle_ms = client.offer(peer, site, PROBE)?.report()?.latency_ms.p50;
