@@ -50,6 +50,7 @@ pub(super) fn run_all(revision: &Revision, out: &Path, suite: &str) -> Result<()
         "binaries.sh",
         "boot.sh packages.sh deb",
         "boot.sh packages.sh rpm",
+        "boot.sh transfers.sh",
         "boot.sh second-boot.sh",
         "boot.sh reboots.sh",
         "boot.sh reboots.sh links",

@@ -71,7 +71,7 @@ fn ensure_installed(workspace: &Workspace, directory: &Path) -> Result<(), Error
         run(shell, line)
     };
     if !directory.join("python/bin/cfn-lint").exists() {
-        tools::pypi::install_into(&directory.join("python"), &["cfn-lint==1.64.0"])?;
+        tools::pypi::install_into(&directory.join("python"), &["cfn-lint==1.65.0"])?;
     }
     if !directory.join("debian").exists() {
         install("sh \"$SOURCE/tests/e2e/tests/deploy/debian.sh\" \"$PWD/debian\"")?;

@@ -12,7 +12,7 @@ use crate::error::Error;
 use crate::tools::pypi;
 
 /// The package from PyPI.
-const VERSION: &str = "sslyze==6.3.1";
+const VERSION: &str = "sslyze==7.1.0";
 
 pub(super) struct Sslyze {
     program: PathBuf,

@@ -1,9 +1,12 @@
 //! The key exchange with upstreams, against OpenSSL's server.
 
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use hsm_e2e::{Program, address, run, tool};
+use hsm_e2e::{Program, address, binary, run, tool};
+use rustls::NamedGroup;
+use rustls::server::Acceptor;
 
 use crate::testbed::PlainProxy;
 
@@ -70,4 +73,32 @@ fn tls_groups_are_offered_first_also_after_a_reload() {
         let page = proxy.curl("/", &[]);
         assert!(page.contains(&format!("Shared groups: {expected}\n")), "{table}: {page}");
     }
+}
+
+#[test]
+fn check_offers_the_same_groups() {
+    let directory = tempfile::tempdir().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let [listen] = address::free();
+    let text = format!(
+        "[proxy]\nplain-listen = ['{listen}']\n[tls]\ngroups = ['prime256v1']\n\
+         [[site]]\nhost = 'a.example'\nplain = 'serve'\nto = 'app'\n\
+         [[upstream]]\nname = 'app'\nservers = ['https://{}']\n",
+        listener.local_addr().unwrap()
+    );
+    let file = directory.path().join("proxy.toml");
+    std::fs::write(&file, text).unwrap();
+    let server = std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        let mut acceptor = Acceptor::default();
+        while acceptor.read_tls(&mut stream).unwrap() > 0 {
+            if let Some(accepted) = acceptor.accept().ok().unwrap() {
+                return accepted.client_hello().named_groups().unwrap()[0];
+            }
+        }
+        panic!("no ClientHello");
+    });
+    let report = run(Command::new(binary("hsm-proxy")).args(["check", "--config"]).arg(file));
+    assert!(server.is_finished(), "{report:?}");
+    assert_eq!(server.join().unwrap(), NamedGroup::secp256r1);
 }
