@@ -9,8 +9,9 @@ use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
 use hsm_certs::{Certificate, ObjectStore, Revocation, RevocationList};
 use keycore_wire::{
-    AuditContext, GivenId, GivenNameTooLong, ListObjects, ObjectClass, ObjectContent, ObjectFilter,
-    ObjectId, ObjectInfo, RecordChange, RecordEvent, SpkiSha256, UnixMillis,
+    AuditContext, GivenId, GivenNameTooLong, ListObjects, ORIGINAL_CERTIFICATE_ATTRIBUTE,
+    ObjectClass, ObjectContent, ObjectFilter, ObjectId, ObjectInfo, RecordChange, RecordEvent,
+    SpkiSha256, UnixMillis,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -96,6 +97,8 @@ impl Registry {
         for after in [Some(ObjectId(hash(seed))), None] {
             let which = ObjectFilter::WithId(id(ISSUED, &self.key)?);
             let mut page = store.list(&ListObjects { which, after, limit: PRUNE_SAMPLE })?;
+            // The engines mark the records that they need for renewals.
+            page.objects.retain(|it| it.content.attributes.is_empty());
             page.objects.retain(|it| decode(it).is_ok_and(|it: Entry| it.expired_before(oldest)));
             store.delete_all(&page.objects)?;
             if page.more {
@@ -103,6 +106,34 @@ impl Registry {
             }
         }
         Ok(())
+    }
+
+    /// Returns the serial numbers of the other certificates that the engines have made as renewals
+    /// of the same original as `serial`, and that of the original.
+    pub(super) fn renewals(
+        &self,
+        engine: &UserClient,
+        serial: &str,
+    ) -> Result<Vec<String>, CliError> {
+        let original_of = |object: &ObjectInfo| {
+            let attribute = object.content.attributes.first()?;
+            if attribute.code == ORIGINAL_CERTIFICATE_ATTRIBUTE {
+                String::from_utf8(attribute.value.clone()).ok()
+            } else {
+                decode(object).ok().map(|entry: Entry| entry.serial)
+            }
+        };
+        let label = self.object(ISSUED, serial, &Value::Null)?.label;
+        let own = list_objects(engine, &ObjectFilter::WithLabel(label))?;
+        let Some(original) = own.first().and_then(original_of) else { return Ok(Vec::new()) };
+        let mut serials = Vec::new();
+        for object in list_objects(engine, &ObjectFilter::WithId(id(ISSUED, &self.key)?))? {
+            if original_of(&object).as_ref() == Some(&original) {
+                serials.push(decode::<Entry>(&object)?.serial);
+            }
+        }
+        serials.retain(|other| other != serial);
+        Ok(serials)
     }
 
     /// Records a revocation, or that it is undone.

@@ -10,7 +10,7 @@ use time::OffsetDateTime;
 
 use super::guard::guard_own_key;
 use super::read;
-use super::registry::{Entry, Registry, millis};
+use super::registry::{Entries, Entry, Registry, millis};
 use super::signing::load_key;
 use crate::connection::{Connection, UserClient};
 use crate::error::CliError;
@@ -132,16 +132,20 @@ impl Revoke {
                     None => self.unknown_entry(serial)?,
                 }
             };
-            if !entry.is_revoked() {
-                // Only its later time distinguishes this revocation from one that was undone.
-                let earliest = entry.revoked_at.map(|time| UnixMillis(time.0.saturating_add(1000)));
-                let revoked_at = earliest.max(Some(millis(OffsetDateTime::now_utc())));
-                entry =
-                    Entry { revoked_at, reason: 0, invalid_since: None, undone: false, ..entry };
-            }
-            entry.reason = self.reason.map_or(entry.reason, |reason| reason as u8);
+            entry = self.revoked(entry);
             registry.set(engine, &entry)?;
-            let text = format!("revoked {} {}", entry.serial, entry.subject);
+            let mut text = format!("revoked {} {}", entry.serial, entry.subject);
+            // They have the same key and names, and a site may serve any of them.
+            let renewals = registry.renewals(engine, &entry.serial)?;
+            let mut all =
+                if renewals.is_empty() { Entries::new() } else { registry.all(engine)? };
+            let now = millis(OffsetDateTime::now_utc());
+            for other in renewals.iter().filter_map(|serial| all.remove(serial)) {
+                if !other.expired_before(now) {
+                    text += &format!("\nrevoked {}, which has the same original", other.serial);
+                    registry.set(engine, &self.revoked(other))?;
+                }
+            }
             let output = Output::new(text.trim_end(), to_json(&entry)).note(
                 "It is still accepted until you install a new revocation list: hsm cert crl. \
                  Engines at tcp:// read no such list.",
@@ -149,6 +153,17 @@ impl Revoke {
             // The guard's record also lets `has_revoked` find this CA by its name.
             Ok(output.warnings(guard_own_key(engine.direct()?, &ca)))
         })
+    }
+
+    fn revoked(&self, mut entry: Entry) -> Entry {
+        if !entry.is_revoked() {
+            // Only its later time distinguishes this revocation from one that was undone.
+            let earliest = entry.revoked_at.map(|time| UnixMillis(time.0.saturating_add(1000)));
+            let revoked_at = earliest.max(Some(millis(OffsetDateTime::now_utc())));
+            entry = Entry { revoked_at, reason: 0, invalid_since: None, undone: false, ..entry };
+        }
+        entry.reason = self.reason.map_or(entry.reason, |reason| reason as u8);
+        entry
     }
 
     fn unknown_entry(&self, serial: String) -> Result<Entry, CliError> {

@@ -91,6 +91,7 @@ mod quorum;
 mod restore;
 mod self_test;
 mod session;
+mod site_ca;
 mod state;
 mod store;
 mod users;

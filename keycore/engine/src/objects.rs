@@ -4,8 +4,8 @@
 use aws_lc_rs::rand;
 use keycore_store::{GroupTag, RecordId, Revision};
 use keycore_wire::{
-    CreateObject, DeleteObject, ListObjects, MAX_OBJECT, ObjectContent, ObjectFilter, ObjectId,
-    ObjectInfo, ObjectPage, RefusalCode, ReplaceObject, UserId,
+    CreateObject, DeleteObject, ListObjects, MAX_OBJECT, MAX_PAGE, ObjectContent, ObjectFilter,
+    ObjectId, ObjectInfo, ObjectPage, RefusalCode, ReplaceObject, UserId,
 };
 
 use crate::denial::Denial;
@@ -169,6 +169,24 @@ pub(crate) fn list_of(
         }
         Ok(ObjectPage { objects: page.entries, more: page.more, revision: revision.0, total })
     })
+}
+
+/// Like [`list_of`], for all pages.
+pub(crate) fn all_of(
+    engine: &Engine,
+    owner: UserId,
+    which: ObjectFilter,
+) -> Result<Vec<ObjectInfo>, Denial> {
+    let mut request = ListObjects { which, after: None, limit: MAX_PAGE };
+    let mut objects = Vec::new();
+    loop {
+        let page = list_of(engine, owner, &request)?;
+        request.after = page.objects.last().map(|last| last.id);
+        objects.extend(page.objects);
+        if !page.more {
+            return Ok(objects);
+        }
+    }
 }
 
 /// Reads up to [`CHUNK_SIZE`] objects after the given cursor. A shorter result ends the list.

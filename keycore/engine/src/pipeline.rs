@@ -590,6 +590,9 @@ fn execute(
         }
         Request::Sign(sign) => signing::sign_message(context, permission, sign, audit),
         Request::SignAcme(sign) => signing::sign_acme(context, permission, sign, audit),
+        Request::RenewCertificate(renew) => {
+            signing::renew_certificate(context, permission, renew, audit)
+        }
         Request::SignData(sign) => crypto::sign(context, permission, sign, audit),
         Request::VerifyData(verify) => crypto::verify(context, permission, verify, audit),
         Request::Encrypt(encrypt) => crypto::encrypt(context, permission, encrypt, audit),

@@ -4,6 +4,7 @@ pub(crate) mod acme;
 pub(crate) mod attributes;
 pub(crate) mod key_cache;
 mod permission;
+pub(crate) mod renewal;
 pub(crate) mod restrictions;
 pub(crate) mod signable;
 #[cfg(test)]

@@ -7,9 +7,8 @@ use data_encoding::HEXLOWER;
 use keycore_audit::Peer;
 use keycore_store::GroupTag;
 use keycore_wire::{
-    Attribute, KeyAlgorithm, KeyId, KeyInfo, KeyState, ListObjects, MAX_OLD_KEYS, MAX_PAGE,
-    ObjectFilter, OldKey, OldKeyList, OldKeyRole, RefusalCode, TRUST_ANCHOR_USER, UnixMillis,
-    UserId, UserName,
+    Attribute, KeyAlgorithm, KeyId, KeyInfo, KeyState, MAX_OLD_KEYS, ObjectFilter, OldKey,
+    OldKeyList, OldKeyRole, RefusalCode, TRUST_ANCHOR_USER, UnixMillis, UserId, UserName,
 };
 use serde::Deserialize;
 
@@ -179,22 +178,15 @@ fn anchor_keys(engine: &Engine) -> Vec<Vec<u8>> {
 /// Returns the [hashes](CaHashes::key) of the keys of a user's unexpired CAs.
 fn ca_key_hashes(engine: &Engine, owner: UserId, now: Now) -> Result<HashSet<String>, Denial> {
     let id = CA_RECORD_ID.to_vec().try_into().map_err(|_| Denial::internal("an id is too long"))?;
-    let mut request = ListObjects { which: ObjectFilter::WithId(id), after: None, limit: MAX_PAGE };
     let mut hashes = HashSet::new();
-    loop {
-        let page = objects::list_of(engine, owner, &request)?;
-        for object in &page.objects {
-            if let Ok(record) = serde_json::from_slice::<CaRecord>(&object.content.value)
-                && record.expires_at.is_none_or(|expiry| expiry >= now.wall)
-            {
-                hashes.insert(record.ca.key);
-            }
-        }
-        match page.objects.last() {
-            Some(last) if page.more => request.after = Some(last.id),
-            _ => return Ok(hashes),
+    for object in objects::all_of(engine, owner, ObjectFilter::WithId(id))? {
+        if let Ok(record) = serde_json::from_slice::<CaRecord>(&object.content.value)
+            && record.expires_at.is_none_or(|expiry| expiry >= now.wall)
+        {
+            hashes.insert(record.ca.key);
         }
     }
+    Ok(hashes)
 }
 
 /// Whether a key exists and is meant to sign again. That includes a disabled root, whose

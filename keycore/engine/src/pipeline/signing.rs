@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use data_encoding::HEXLOWER;
 use keycore_wire::{
-    Attribute, DeviceName, KeySelector, MAX_SIGN_MESSAGE, MAX_SITE, MAX_TLS_MESSAGE, Reply, Sign,
-    SignAcme, SignMechanism, Signature, TimedSignature, TlsSign,
+    Attribute, DeviceName, KeySelector, LatestCertificate, MAX_SIGN_MESSAGE, MAX_SITE,
+    MAX_TLS_MESSAGE, RenewCertificate, Reply, Sign, SignAcme, SignMechanism, Signature,
+    TimedSignature, TlsSign,
 };
 
 use super::record::AuditData;
@@ -16,12 +18,14 @@ use crate::crypto::mechanism::check_sign;
 use crate::denial::Denial;
 use crate::keys;
 use crate::policy::key_cache::LoadedKey;
+use crate::policy::renewal::{SiteCertificate, not_renewed};
 use crate::policy::signable::Signable;
 use crate::policy::{Permission, acme, restrictions};
 use crate::session::SessionChange;
 use crate::session::job::{
     BatchRequest, Cost, DeviceReply, DeviceRoute, DeviceSignRequest, Finished, LoopLoad,
 };
+use crate::site_ca::Lineage;
 
 /// Maximum length in bytes of a message that is hashed on the event loop. Beyond that, hashing
 /// takes longer than signing.
@@ -107,6 +111,35 @@ pub(super) fn sign_acme(
     })?;
     let signable = Signable::message(&key, scheme, message.as_bytes())?;
     context.sign(permission, &key, &signable, audit)
+}
+
+/// Returns the latest renewal of a site's certificate, and signs a new one if that is due.
+pub(super) fn renew_certificate(
+    context: &Context<'_>,
+    permission: &Permission,
+    request: &RenewCertificate,
+    audit: &mut AuditData,
+) -> Result<OperationOutcome, Denial> {
+    let &Context { engine, now, .. } = context;
+    let lineage = Lineage::find(engine, permission, &request.certificate)?;
+    let Some(renewal) = lineage.renewal(now)? else {
+        return audit.reply(request, Ok(LatestCertificate { der: lineage.latest.der }));
+    };
+    let as_ca = Permission::for_renewal(&renewal);
+    let Some(key) = context.key_with_usage(&as_ca, lineage.ca.info.id, Attribute::Sign, audit)?
+    else {
+        return Ok(OperationOutcome::Deferred(Cost::Lookup));
+    };
+    let signable = Signable::message(&key, renewal.scheme(), renewal.content())?;
+    let signature = match context.sign(&as_ca, &key, &signable, audit)? {
+        OperationOutcome::Replied(Reply::Signature(signature), _) => signature,
+        deferred => return Ok(deferred),
+    };
+    let new = SiteCertificate::verify(&renewal.with_signature(&signature.bytes), &lineage.ca)
+        .ok_or_else(|| not_renewed("the CA's signature does not fit the certificate"))?;
+    lineage.record(engine, &as_ca, &new, now)?;
+    audit.note = format!("renewed with the serial number {}", HEXLOWER.encode(&new.serial));
+    audit.reply(request, Ok(LatestCertificate { der: new.der }))
 }
 
 impl Context<'_> {

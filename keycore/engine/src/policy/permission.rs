@@ -5,9 +5,12 @@
 //! [`Authorized::approve`]. Functions that use a key or change a user require one, and take the
 //! acting user from it. So keys are always looked up for the user who was authorized. The file has
 //! no submodules except its tests, because they could construct permissions too.
+//!
+//! The one exception is [`Permission::for_renewal`], which acts for the owner of the sites' CA.
 
 use crate::approval::{Approval, ApprovalQuery};
 use crate::denial::Denial;
+use crate::policy::renewal::Renewal;
 use crate::session::{Principal, Session};
 use crate::store::transaction::Transaction;
 use keycore_wire::{Action, QuorumService, Role, UserId};
@@ -102,6 +105,12 @@ impl Authorized {
 }
 
 impl Permission {
+    /// Returns the permission of a CA's owner, with which the engine signs and records `renewal`.
+    pub(crate) fn for_renewal(renewal: &Renewal) -> Self {
+        let owner = Principal { user: renewal.ca_owner(), role: Role::CryptoUser, session: None };
+        Self { requester: Requester::User(owner), approval: None }
+    }
+
     /// Returns the session that sent the request.
     pub(crate) fn login_session(&self) -> Option<Session> {
         match self.requester {

@@ -192,6 +192,7 @@ operations! {
     0xe6 SignAcme              safe   -      -     use     soon   -      change - - - C - use;
     0xe7 Encapsulate<'a>       safe   secret quick use     soon   -      now    - - - C - -;
     0xe8 Decapsulate<'a>       safe   secret quick use     soon   -      now    - - - C - use;
+    0xe9 RenewCertificate      safe   -      -     change  twice  -      heavy  - - - C - -;
 }
 
 /// The static properties of an operation: its row in the table of operations.

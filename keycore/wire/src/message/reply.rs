@@ -15,11 +15,11 @@ use crate::{
     AnchorPage, AuditPublicKey, BackupContent, BackupInfo, BackupPage, CertificationRequest,
     Challenge, Ciphertext, ClientPage, ClusterStatus, DataKey, DigestValue, Encapsulation,
     EngineProblems, HelloReply, KeyDetails, KeyDetailsPage, KeyInfo, KeyPage, KeyShares,
-    KeyVersions, MachineList, NamedKeyPage, NewUnseal, ObjectInfo, ObjectPage, Plaintext,
-    PreparedCustodians, PublicKeyReply, PublicObjectPage, PublicReaders, QuorumRules, QuorumToken,
-    QuorumTokens, RandomBytes, SelfTestReport, SessionGrant, SessionKeyList, SessionPage,
-    Signature, StoreStatus, TimedSignature, TrustedPublicKeys, UnwrapFamilies, UserInfo, UserPage,
-    WrappedKey, Zeroized,
+    KeyVersions, LatestCertificate, MachineList, NamedKeyPage, NewUnseal, ObjectInfo, ObjectPage,
+    Plaintext, PreparedCustodians, PublicKeyReply, PublicObjectPage, PublicReaders, QuorumRules,
+    QuorumToken, QuorumTokens, RandomBytes, SelfTestReport, SessionGrant, SessionKeyList,
+    SessionPage, Signature, StoreStatus, TimedSignature, TrustedPublicKeys, UnwrapFamilies,
+    UserInfo, UserPage, WrappedKey, Zeroized,
 };
 
 /// The content of a successful reply: one of the types that a [`Reply`] can have.
@@ -124,6 +124,7 @@ replies! {
     DestroyedKeys(DestroyedKeys);
     UnwrapFamilies(UnwrapFamilies);
     Encapsulation(Encapsulation);
+    LatestCertificate(LatestCertificate);
 }
 
 /// First byte of a reply's body.

@@ -243,6 +243,7 @@ operations! {
     SignAcme (acme_order()) => Signature (Signature { bytes: vec![1, 2, 3, 4] });
     Encapsulate (Encapsulate { context: CONTEXT, recipient: KemRecipient::Key(KeyId([0xaa; 16])) }) => Encapsulation (Encapsulation { ciphertext: vec![1, 2, 3, 4], secret: secret() });
     Decapsulate (Decapsulate { context: CONTEXT, key: KeyId([0xaa; 16]), ciphertext: &[1, 2, 3, 4] }) => Plaintext (Plaintext { bytes: secret() });
+    RenewCertificate (RenewCertificate { certificate: vec![1, 2, 3, 4] }) => LatestCertificate (LatestCertificate { der: vec![5, 6, 7, 8] });
 }
 
 const CONTEXT: AuditContext<'_> = AuditContext {

@@ -20,7 +20,7 @@ pub(crate) const SAVED_ANSWERS: &str = "/etc/hsm-proxy/setup.toml";
 pub(crate) const DEFAULT_ADMIN: &str = "admin";
 
 /// The crypto user that owns the key of the private CA.
-pub(crate) const CA_USER: &str = "ca";
+pub(crate) const CA_USER: &str = keycore_wire::SITE_CA_USER;
 
 pub(crate) const NO_WILDCARDS: &str = "wildcard certificates need DNS validation, which hsm setup \
                                        does not configure: add that site later, as in docs/acme.md";

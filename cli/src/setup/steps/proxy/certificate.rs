@@ -8,7 +8,8 @@ use hsm_certs::{
 };
 use keycore_client::Error;
 use keycore_wire::{
-    Attributes, ImportKey, KeySelector, KeyTemplate, PlainKey, RefusalCode, Secret, SpkiSha256,
+    Attributes, ImportKey, KeySelector, KeyTemplate, PlainKey, RefusalCode, SITE_CA_KEY, Secret,
+    SpkiSha256,
 };
 
 use crate::account::Account;
@@ -29,7 +30,6 @@ use crate::setup::steps::certificates::pem::{
 use crate::setup::steps::cluster::Cluster;
 use crate::{cert, file};
 
-const CA_KEY: &str = "site-ca";
 const CA_DAYS: u32 = 3650;
 const SITE_DAYS: u32 = 365;
 
@@ -164,7 +164,7 @@ fn issue(
     let names = ServerNames::new(answers.hosts.iter().cloned().map(AlternativeName::Dns));
     let profile = ServerProfile::new(names.map_err(hsm_certs::Error::from)?, valid_for(SITE_DAYS)?);
     cluster.as_password_user(ca, password, |session| {
-        let key = ensure_key(session, CA_KEY, Attributes::SIGN, context)?;
+        let key = ensure_key(session, SITE_CA_KEY, Attributes::SIGN, context)?;
         let path = Path::new(CA_FILE);
         files::ensure(path, files::PUBLIC, context, || Ok(create_ca(&key)?.pem()))?;
         context.warn(format_args!("clients need {CA_FILE} to trust the site"));

@@ -45,6 +45,7 @@ const NOT_MOVES: &[(&str, &str)] = &[
         "AdmitClient RemoveClient RequireAdmission",
     ),
     ("changes only the records of the caller's machine; clients.rs tests that", "ConfirmClient"),
+    ("needs a certificate and a record of the sites' CA; site_ca.rs tests it", "RenewCertificate"),
     ("replaces only the caller's own key; the searcher has approval keys", "UserRegisterKey"),
     (
         "is refused by an active, unsealed cluster",
