@@ -22,7 +22,7 @@ Parameters:
     AllowedPattern: "(http|https|h2c)://[a-zA-Z0-9.-]+(:[0-9]{1,5})?"
   Certificate:
     Description: >-
-      private-N: from a CA in the engines, for 820 days; another N renews it. chain: the file
+      private-N: from a CA in the engines, which renews it; another N replaces it. chain: the file
       deploy/aws/chain.pem of the bundle. acme: from AcmeDirectory, to whose terms you agree.
     Type: String
     Default: private-1

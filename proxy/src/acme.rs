@@ -26,6 +26,7 @@ mod renew_now;
 mod renewal;
 mod replacement;
 mod revoked;
+mod shared;
 mod site;
 mod site_key;
 mod state;
@@ -280,6 +281,7 @@ struct AuthorityTasks {
     sites: HashMap<Box<str>, (AcmeSite, Task)>,
     cluster: Option<(Arc<ClusterHosts>, Vec<Task>)>,
     caa: Option<Task>,
+    shared_versions: Option<Task>,
     _account: Task,
 }
 
@@ -288,7 +290,15 @@ impl AuthorityTasks {
         let account = Task(tasks.spawn(Arc::clone(&client).follow_account()));
         let post_quantum = Arc::new(client.for_post_quantum());
         let sites = HashMap::new();
-        Self { client, post_quantum, sites, cluster: None, caa: None, _account: account }
+        Self {
+            client,
+            post_quantum,
+            sites,
+            cluster: None,
+            caa: None,
+            shared_versions: None,
+            _account: account,
+        }
     }
 
     fn client_for(&self, kind: CertificateKind) -> Arc<AcmeClient> {
@@ -324,6 +334,13 @@ impl AuthorityTasks {
                 }
             }
             self.cluster = Some((Arc::clone(hosts), started));
+        }
+        if self.shared_versions.is_none()
+            && !sites.is_empty()
+            && let Some(objects) = self.client.objects.clone()
+        {
+            let versions = Arc::clone(&self.client.shared_versions);
+            self.shared_versions = Some(Task(tasks.spawn(versions.follow(objects))));
         }
         let count = self.sites.len();
         let by_name: HashMap<_, _> = sites.iter().map(|site| (&*site.name, site)).collect();
@@ -432,6 +449,7 @@ fn start(
         directory: DirectoryCache::default(),
         keys,
         objects,
+        shared_versions: Arc::default(),
         challenges: Arc::clone(challenges),
         metrics: Arc::clone(metrics),
         order_permits: Semaphore::new(MAX_CONCURRENT_ORDERS),

@@ -14,10 +14,11 @@ pub(crate) mod negotiated;
 pub(crate) mod ocsp;
 #[cfg(test)]
 pub(crate) mod pinned_tests;
+pub(crate) mod renewed;
 pub(crate) mod replacement;
 pub(crate) mod retained;
 pub(crate) mod selection;
 pub(crate) mod served;
 pub(crate) mod system_roots;
 pub(crate) mod trust_anchor;
-mod validation;
+pub(crate) mod validation;

@@ -76,6 +76,8 @@ pub(crate) struct Generation {
     pub(crate) traces: Option<Arc<Exporter>>,
     /// The certificates that are ordered by ACME.
     pub(crate) acme: Option<Arc<AcmePlan>>,
+    /// The certificates that the engines' own CA may renew.
+    pub(crate) own_ca: Arc<crate::own_ca::Plan>,
     certificates: CertificateFiles,
     /// The reason for each site that keeps its previous `cert`.
     pub(crate) kept_sources: Vec<String>,

@@ -33,6 +33,7 @@ mod metrics;
 mod next_poll;
 mod observe;
 mod outgoing;
+mod own_ca;
 mod pace;
 mod pause;
 mod peers;

@@ -93,7 +93,6 @@ deployment:
         initContainers: {{- include "hsm.proxy.prepare" . | nindent 10 }}
         containers: {{- include "hsm.proxy.container" . | nindent 10 }}
         volumes: {{- include "hsm.proxy.volumes" . | nindent 10 }}
-          - {name: state, emptyDir: {}}
 service: {{- include "hsm.proxy.service" . | nindent 2 }}
 disruptionBudget: {{- include "hsm.disruptionBudget" $it | nindent 2 }}
 {{- end }}

@@ -116,7 +116,7 @@ proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
     - {name: buffers, mountPath: /var/tmp}
     {{- if $acme }}
     - {name: acme, mountPath: /var/lib/hsm-proxy}
-    {{- else if $controlled }}
+    {{- else }}
     - {name: state, mountPath: /var/lib/hsm-proxy}
     {{- end }}
     {{- include "hsm.items" .values.extraVolumeMounts | nindent 4 }}
@@ -127,6 +127,7 @@ proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
 - {name: scripts, configMap: {name: {{ .root.Release.Name }}-scripts}}
 - {name: prepared, emptyDir: {medium: Memory}}
 - {name: buffers, emptyDir: {}}
+- {name: state, emptyDir: {}}
 - name: secrets
   {{- include "hsm.credentials" (list .root .user) | nindent 2 }}
 {{- include "hsm.items" .values.extraVolumes | nindent 0 }}

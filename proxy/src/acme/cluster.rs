@@ -34,8 +34,8 @@ pub(super) const METRICS_NAME: &str = "cluster";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a claim lasts unless it is extended, and how often its holder extends it.
-const LEASE_DURATION: Duration = Duration::from_secs(15);
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
+pub(super) const LEASE_DURATION: Duration = Duration::from_secs(15);
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Minimum interval between requests for one site's renewal information. With many sites it grows,
 /// so that the CA gets about one such request per [`ARI_REQUEST_SPACING`].

@@ -52,6 +52,12 @@ pub(super) enum AcmeError {
     TooLarge(#[from] hsm_certs::SiteTooLarge),
     #[error("another proxy has taken the order over, or the site was changed")]
     ClaimLost,
+    #[error("the other proxies' certificate is not used, because {0}")]
+    UnusableSharedCertificate(&'static str),
+    #[error("the object {0} keeps being changed, or was renamed; see hsm object list")]
+    UnwritableObject(keycore_wire::GivenLabel),
+    #[error("tls-alpn-01 needs a new key, unlike http-01 and dns-01: {0}")]
+    NoChallengeKey(keycore_client::Error),
     // The DNS.
     #[error("dns-01: {}", sanitize(.0))]
     Dns(String),
@@ -171,6 +177,12 @@ pub(super) enum AcmeError {
 /// Maximum length of a stored error message, in bytes.
 const MAX_STORED_LEN: usize = MAX_DETAIL_LEN + 500;
 
+/// Whether the engines can sign, but not store a change.
+pub(super) fn is_read_only(error: &keycore_client::Error) -> bool {
+    use keycore_wire::RefusalCode::{ReadOnly, StoreUnavailable};
+    matches!(error, keycore_client::Error::Refused(it) if matches!(it.code, ReadOnly | StoreUnavailable))
+}
+
 impl AcmeError {
     /// Returns the message to store with the site.
     pub(super) fn stored_text(&self) -> String {
@@ -250,6 +262,7 @@ impl AcmeError {
                 !name.starts_with('*') && !problem.is("dns") && !problem.is("caa")
             }
             Self::NoSuchChallenge { other, .. } => other.is_some(),
+            Self::NoChallengeKey(_) => true,
             _ => false,
         }
     }
@@ -274,6 +287,14 @@ impl AcmeError {
                 | Self::NoOtherChallenge(_)
                 | Self::NamesOmitted { .. }
         )
+    }
+
+    /// Whether the CA has judged the order, so that another proxy would fail in the same way.
+    pub(super) fn is_verdict(&self) -> bool {
+        self.is_failed_validation()
+            || self.is("rateLimited")
+            || matches!(self, Self::OrderInvalid(_))
+            || matches!(self, Self::Refused { status, .. } if may_be_final(*status))
     }
 
     /// Whether the order should be abandoned after several such errors in a row.

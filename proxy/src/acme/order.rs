@@ -488,7 +488,12 @@ impl OrderFlow<'_> {
         let keys = Arc::clone(self.keys);
         let challenges = Arc::clone(self.challenges);
         on_blocking_thread(move || {
-            let key = certificate::generate_key(&*keys).ok_or(AcmeError::Interrupted)??;
+            let key = match certificate::generate_key(&*keys).ok_or(AcmeError::Interrupted)? {
+                Err(error) if super::error::is_read_only(&error) => {
+                    return Err(AcmeError::NoChallengeKey(error));
+                }
+                key => key?,
+            };
             let key_guard = KeyGuard { keys: Arc::clone(&keys), key: key.info.id };
             let certified = certificate::issue(&*keys, &key, &name, digest)?;
             let name = name.to_string();

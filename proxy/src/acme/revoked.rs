@@ -36,6 +36,11 @@ pub(crate) fn is_revoked(file: &Path) -> bool {
     Chain::load(file).is_ok_and(|chain| file.with_file_name(marker(chain.leaf())).exists())
 }
 
+/// Whether `leaf` is marked as revoked. Blocks.
+pub(super) fn is_marked(state_dir: &Path, leaf: &[u8]) -> bool {
+    state_dir.join(marker(leaf)).exists()
+}
+
 /// Follows no link in the marker's place, because the caller may be root.
 pub(super) fn mark(state_dir: &Path, leaf: &[u8]) -> Result<(), AcmeError> {
     let path = state_dir.join(marker(leaf));

@@ -2,14 +2,16 @@
 
 mod account;
 mod caa;
+mod claim;
 mod files;
 mod key;
 mod outage;
 mod post_quantum;
+mod sharing;
 mod subset;
 
 use std::collections::HashSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -33,6 +35,7 @@ use super::order_params::OrderParams;
 use super::renewal::{self, RenewalSuggestion, Window};
 use super::replacement::check_replacement;
 use super::revoked::is_revoked;
+use super::shared::Versions;
 use super::site_key::{self, CertifiedKeyState};
 use super::state::{Omission, Progress, SiteFiles};
 use super::storage::{Storage, parse_chain};
@@ -43,6 +46,7 @@ use crate::challenges::Challenges;
 use crate::config::{AcmeSettings, AcmeUrl, ChallengeKind, HostPattern, SiteAcmeSettings};
 use crate::metrics::AcmeMetrics;
 use crate::signing::{CertificateKeys, SharedObjects};
+use claim::ForeignClaim;
 use key::Occasion;
 
 /// Timeout for one attempt, from fetching the directory to storing the certificate.
@@ -195,8 +199,9 @@ pub(super) struct AcmeClient {
     pub(super) https: Arc<HttpsClient>,
     pub(super) directory: DirectoryCache,
     pub(super) keys: Arc<dyn CertificateKeys>,
-    /// The store of the account's record.
+    /// The store of the account's record, and of the shared certificates.
     pub(super) objects: Option<Arc<dyn SharedObjects>>,
+    pub(super) shared_versions: Arc<Versions>,
     pub(super) challenges: Arc<Challenges>,
     pub(super) metrics: Arc<AcmeMetrics>,
     /// The permits for orders.
@@ -370,7 +375,9 @@ impl AcmeClient {
 
     /// Returns a digest of everything that is configured for a site's orders.
     fn settings_digest(&self, overrides: &SiteAcmeSettings) -> String {
-        let settings = overrides.apply(&self.settings);
+        // Proxies with different directories have the same failures.
+        let settings =
+            AcmeSettings { state_dir: PathBuf::new(), ..overrides.apply(&self.settings) };
         let has_plain_listener = self.observed.borrow().has_plain_listener;
         fingerprint(format!("{settings:?} {:?} {has_plain_listener}", self.ca_digest).as_bytes())
     }
@@ -690,6 +697,7 @@ impl AcmeClient {
         let order_url = flow.begin(replaces.as_deref()).await?;
         progress.order = Some(order_url.to_string());
         self.write(site, progress).await?;
+        self.share_order(site, progress).await;
         self.complete(site, &flow, &order_url, &key, progress, failed).await
     }
 
@@ -708,6 +716,7 @@ impl AcmeClient {
             if !std::mem::replace(&mut progress.is_finalized, true) {
                 progress.stalls = 0;
                 self.write(site, progress).await?;
+                self.share_order(site, progress).await;
             }
             if let Err(failure) = flow.finalize(url, &order, key).await {
                 // A lagging replica may still show a finalized order as ready.
@@ -716,7 +725,7 @@ impl AcmeClient {
                     || !failure.is_fatal_for_order();
                 return Err(failure);
             }
-            self.install(site, flow.download(url, order).await?, key).await
+            self.install(site, flow.download(url, order).await?, key.spki.clone()).await
         };
         steps.await.inspect_err(|failure| {
             if failure.is_fatal_for_order() && !(progress.is_finalized && failure.is_inconclusive())
@@ -726,13 +735,13 @@ impl AcmeClient {
         })
     }
 
+    /// Checks a chain for the public key `spki`, and stores it.
     async fn install(
         &self,
         site: &AcmeSite,
         chain: Bytes,
-        key: &PublicKeyReply,
+        spki: Vec<u8>,
     ) -> Result<Chain, AcmeError> {
-        let key = key.clone();
         let hosts = site.hosts.clone();
         if chain.len() > MAX_CHAIN_SIZE {
             return Err(AcmeError::Malformed("its chain of certificates is longer than 64 KiB"));
@@ -741,7 +750,7 @@ impl AcmeClient {
             // Only clients can judge its proof, so it is not compared with its predecessor.
             let install = move |storage: &Storage| {
                 let chain = Chain::from_pem(&chain, Path::new("its chain"))?;
-                check_ordered(&chain, &key, &hosts)?;
+                check_ordered(&chain, &spki, &hosts)?;
                 storage.install_post_quantum(&chain).map(|()| chain)
             };
             return site.storage.run(install).await;
@@ -751,8 +760,8 @@ impl AcmeClient {
         let keys = Arc::clone(&self.keys);
         let lacks_key = self.observed.borrow().without_key.contains(&site.name);
         let install = move |storage: &Storage| {
-            let certificates = sort_chain(&chain, &key.spki)?;
-            let chain = check_issued(&certificates, &key, &hosts)?;
+            let certificates = sort_chain(&chain, &spki)?;
+            let chain = check_issued(&certificates, &spki, &hosts)?;
             let current = storage.certificate();
             // The proxy was killed between storing the certificate and the order's state.
             if current.as_ref().is_some_and(|current| current.leaf() == chain.leaf()) {
@@ -776,19 +785,15 @@ pub(super) fn missing_names(certificate: Option<&Chain>, hosts: &[HostPattern]) 
 /// Checks that the CA has issued what was ordered.
 pub(super) fn check_issued(
     certificates: &[Vec<u8>],
-    key: &PublicKeyReply,
+    spki: &[u8],
     hosts: &[HostPattern],
 ) -> Result<Chain, AcmeError> {
     let chain = parse_chain(certificates)?;
-    check_ordered(&chain, key, hosts).map(|()| chain)
+    check_ordered(&chain, spki, hosts).map(|()| chain)
 }
 
-fn check_ordered(
-    chain: &Chain,
-    key: &PublicKeyReply,
-    hosts: &[HostPattern],
-) -> Result<(), AcmeError> {
-    if chain.spki().as_ref() != key.spki {
+fn check_ordered(chain: &Chain, spki: &[u8], hosts: &[HostPattern]) -> Result<(), AcmeError> {
+    if chain.spki().as_ref() != spki {
         return Err(AcmeError::KeyMismatch);
     }
     let from = chain.not_before();
@@ -851,6 +856,7 @@ pub(super) struct Schedule {
     /// Whether the site has had a certificate that matches this proxy's settings. A later one that
     /// does not came from a proxy with other settings, and replacing it would start a loop.
     pub(super) has_applied_settings: bool,
+    foreign_claim: Option<ForeignClaim>,
 }
 
 impl Schedule {
@@ -863,6 +869,7 @@ impl Schedule {
             reported_key: None,
             reported_setting: None,
             has_applied_settings: false,
+            foreign_claim: None,
         }
     }
 

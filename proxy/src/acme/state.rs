@@ -13,11 +13,14 @@ use serde::{Deserialize, Serialize};
 
 use super::error::AcmeError;
 use super::order_params::{self, OrderParams};
-use super::renewal;
+use super::{renewal, with_file};
 use crate::config::{AcmeUrl, ChallengeKind};
 
 /// Stored pauses are capped at this value.
 const MAX_PAUSE: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// How far another proxy's clock may be ahead.
+const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_hours(24);
 
 /// The free space that an order requires, in bytes. A chain takes about 4 KiB.
 const REQUIRED_SPACE: usize = 16 * 1024;
@@ -66,6 +69,9 @@ pub(super) struct Progress {
     /// or else the one that has not failed last.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) challenge: Option<ChallengeKind>,
+    /// The id of the claim under which the order runs, if the certificate is shared.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) claim: Option<String>,
     /// Whether storing this state has failed.
     #[serde(skip)]
     pub(super) is_unsaved: bool,
@@ -121,6 +127,23 @@ impl Progress {
         self.omission = None;
     }
 
+    /// Continues the order of `other`.
+    pub(super) fn copy_order(&mut self, other: &Self) {
+        self.order.clone_from(&other.order);
+        self.omission.clone_from(&other.omission);
+        self.is_finalized = other.is_finalized;
+        self.stalls = other.stalls;
+    }
+
+    /// Takes over the failures of `other`, and the pause after them.
+    pub(super) fn copy_backoff(&mut self, other: &Self) {
+        self.failures = other.failures;
+        self.failure.clone_from(&other.failure);
+        self.failed_with.clone_from(&other.failed_with);
+        self.not_before = other.not_before;
+        self.challenge = other.challenge;
+    }
+
     pub(super) fn clear_failures(&mut self) {
         (self.failures, self.failure, self.not_before) = (0, None, 0);
         self.failed_with.clear();
@@ -137,14 +160,26 @@ impl Progress {
     /// Returns how long to wait until the next attempt.
     pub(super) fn pause(&self, now: SystemTime) -> Duration {
         let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let pause = Duration::from_secs(self.not_before).saturating_sub(now);
         // A clock that was once ahead must not stop renewals for long.
-        Duration::from_secs(self.not_before).saturating_sub(now).min(MAX_PAUSE)
+        if pause > 2 * MAX_PAUSE { Duration::ZERO } else { pause.min(MAX_PAUSE) }
     }
 
     /// Sets the pause, counted from `now`.
     pub(super) fn set_pause(&mut self, now: SystemTime, pause: Duration) {
-        let until = now.duration_since(UNIX_EPOCH).unwrap_or_default().saturating_add(pause);
+        let until = now.duration_since(UNIX_EPOCH).unwrap_or_default() + pause.min(MAX_PAUSE);
         self.not_before = until.as_secs();
+    }
+
+    /// Whether `issued` is from a clock that was ahead of `now`, which is in Unix time.
+    pub(super) fn is_from_future(&self, now: u64) -> bool {
+        self.issued > now + MAX_CLOCK_DIFFERENCE.as_secs()
+    }
+
+    /// Returns the `issued` of a successor that was obtained at `time`. Proxies order a site's
+    /// certificates by it, so it increases even if their clocks differ.
+    pub(super) fn next_issued(&self, time: u64) -> u64 {
+        if self.is_from_future(time) { time } else { time.max(self.issued + 1) }
     }
 
     /// Returns the state after a certificate with this lifetime was issued, including the cooldown
@@ -162,7 +197,7 @@ impl Progress {
             if renewal::is_early(since, lifetime) { self.early.saturating_add(1) } else { 0 };
         let mut progress = Self {
             order_params: self.order_params.clone(),
-            issued: unix.as_secs(),
+            issued: self.next_issued(unix.as_secs()),
             early,
             request: self.request.clone(),
             challenge: self.challenge,
@@ -212,6 +247,15 @@ pub(super) struct Lock {
 }
 
 impl SiteFiles {
+    /// Runs `work` on a blocking thread, with a timeout.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> Result<T, AcmeError> + Send + 'static,
+    ) -> Result<T, AcmeError> {
+        let owned = self.clone();
+        with_file(&self.certificate, move || work(&owned)).await
+    }
+
     pub(super) fn progress(&self) -> PathBuf {
         self.certificate.with_extension("json")
     }
@@ -361,8 +405,10 @@ mod tests {
         let mut fresh = Progress { order_params: Some(a.clone()), ..Progress::default() };
         fresh.merge(&progress);
         assert_eq!(fresh, Progress { order: None, ..progress.clone() });
-        let far = Progress { not_before: u64::MAX, ..Progress::default() };
-        assert_eq!(far.pause(SystemTime::now()), MAX_PAUSE);
+        let mut far = Progress { not_before: u64::MAX, ..Progress::default() };
+        assert_eq!(far.pause(UNIX_EPOCH), Duration::ZERO, "this pause would never end");
+        far.set_pause(UNIX_EPOCH, Duration::MAX);
+        assert_eq!(far.pause(UNIX_EPOCH), MAX_PAUSE);
         fs::write(files.progress(), "{").unwrap();
         assert_eq!(files.read().failures, 0);
     }

@@ -69,7 +69,7 @@ pub(crate) fn judge(
 }
 
 /// Whether a chain leads to a root of this machine, or in `ca.pem` beside its `file`. Blocks.
-pub(super) fn is_trusted(
+pub(crate) fn is_trusted(
     chain: &[CertificateDer<'_>],
     file: Option<&Path>,
     side: Side,

@@ -22,6 +22,7 @@ use crate::certs::directory::replacement::retained_for_host;
 use crate::certs::files::pem_files;
 use crate::certs::health::{Problem, uncovered_site_hosts};
 use crate::certs::history::History;
+use crate::certs::renewed;
 use crate::certs::served::{ServedCertificate, SiteCertificates};
 use crate::config::{Config, SiteSettings};
 use crate::finding::Kind;
@@ -163,9 +164,17 @@ impl Listing {
             } else if let Some(certificates) = certificates.filter(|_| site.cert.is_acme()) {
                 listing.add_ordered(config, site, certificates);
             } else {
-                for path in config.certificate_files(site) {
-                    listing.add_served(site.name(), &path, certificates, &Renewal::Manual);
-                    let Ok(chain) = Chain::load(&path) else { continue };
+                for path in renewed::certificate_files(config, site) {
+                    let chain = Chain::load(&path).ok();
+                    let is_renewed = path.starts_with(renewed::directory(config))
+                        || chain.as_ref().is_some_and(renewed::has_own_issuer_name);
+                    let renewal = if is_renewed {
+                        Renewal::new(chain.as_ref(), None)
+                    } else {
+                        Renewal::Manual
+                    };
+                    listing.add_served(site.name(), &path, certificates, &renewal);
+                    let Some(chain) = chain else { continue };
                     let problems = uncovered_site_hosts(chain.names(), site).into_iter();
                     listing.errors.extend(problems.map(|it| format!("{}: {it}", path.display())));
                 }

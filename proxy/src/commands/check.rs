@@ -19,7 +19,7 @@ mod start;
 use std::collections::HashSet;
 use std::error::Error;
 use std::iter::successors;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::sign::CertifiedKey;
@@ -30,6 +30,7 @@ use crate::certs::health::{
     KeyState, KnownKeys, has_ml_dsa_key, key_type_problem, uncovered_site_hosts,
 };
 use crate::certs::ocsp;
+use crate::certs::renewed;
 use crate::config::{Config, HostPattern, SiteSettings, UpstreamSettings};
 use crate::file_loader::FileLoader;
 use crate::finding::{Finding, Kind};
@@ -137,7 +138,7 @@ pub(crate) fn check_all(
 
 fn sections(config: &Config, keys: &EngineKeys, now: OffsetDateTime) -> Vec<Section> {
     let certificates = config.sites.iter().flat_map(|site| {
-        let files = config.certificate_files(site).into_iter();
+        let files = renewed::certificate_files(config, site).into_iter();
         files.map(move |path| (site, path))
     });
     let acme = &AcmeSites::new(config, keys);
@@ -387,7 +388,7 @@ fn check_certificate(
         uncovered_site_hosts(chain.names(), site).iter().for_each(|problem| report.add(problem));
     }
     ocsp::inspect(site, &chain, now).iter().for_each(|problem| report.add(problem));
-    let files = config.certificate_files(site);
+    let files = renewed::certificate_files(config, site);
     if files.first().is_some_and(|first| first == path) && site.stream.is_none() {
         let others =
             files[1..].iter().filter_map(|file| from_spki(Chain::load(file).ok()?.spki()).ok());
@@ -397,8 +398,12 @@ fn check_certificate(
     if let Some(warning) = ml_dsa_warning(config, site, &chain, path) {
         report.warn(Rule::Advice, warning);
     }
+    // The CA's certificate is beside the configured file, not beside a renewal.
+    let position = files.iter().position(|file| file == path);
+    let configured = position.and_then(|index| site.cert.files().get(index));
+    let path = configured.map_or(path, PathBuf::as_path);
     check_chain(Side::Server, &chain, path, site.name(), keys, now, &mut report);
-    if site.cert.is_acme() {
+    if site.cert.is_acme() || renewed::has_own_issuer_name(&chain) {
         acme.mark_expiry(&mut report);
     }
     report
@@ -411,7 +416,7 @@ fn ml_dsa_warning(
     chain: &Chain,
     path: &Path,
 ) -> Option<&'static str> {
-    let files = config.certificate_files(site);
+    let files = renewed::certificate_files(config, site);
     let (_, others) = files.split_first().filter(|(first, _)| *first == path)?;
     let is_ml_dsa = |chain: &Chain| parse(chain.leaf()).is_ok_and(|leaf| has_ml_dsa_key(&leaf));
     let mut kinds = vec![is_ml_dsa(chain)];

@@ -21,6 +21,7 @@ use hsm_loadtest::{
 
 use super::admin_client::reachable;
 use super::target::Selection;
+use crate::certs::renewed;
 use crate::config::{Config, HostPattern, SiteSettings};
 use engines::ChosenEngine;
 pub(crate) use report::DrillReport;
@@ -242,7 +243,7 @@ fn plan(
     options.load.duration.get_or_insert(duration);
     options.max_restart.get_or_insert(options.frozen.max(MIN_RESTART_TIMEOUT));
     // A site with an interim certificate has no file yet.
-    let mut files = config.certificate_files(site);
+    let mut files = renewed::certificate_files(config, site);
     files.retain(|file| file.try_exists().unwrap_or(true));
     let (certificate, others) = (files.split_first())
         .or(options.ca.as_ref().map(|ca| (ca, &[][..])))

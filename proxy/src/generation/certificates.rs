@@ -18,6 +18,7 @@ use crate::certs::health::{KeyState, Problem, uncovered_site_hosts};
 use crate::certs::history::{History, host_entry};
 use crate::certs::interim::{CertificateIndex, InterimCertificate};
 use crate::certs::negotiated::Negotiated;
+use crate::certs::renewed;
 use crate::certs::replacement::{Decision, Judge};
 use crate::certs::selection::{Certificates, NeverChosen};
 use crate::certs::served::{Candidate, RejectedReplacement, ServedCertificate, SiteCertificates};
@@ -281,7 +282,7 @@ impl<'a> CertificateLoader<'a> {
         config: &Config,
         settings: &SiteSettings,
     ) -> Result<Certificates, StartError> {
-        let mut files = config.certificate_files(settings);
+        let mut files = renewed::certificate_files(config, settings);
         // A controller sends an empty file while it has no certificate.
         files.retain(|path| self.document.and_then(|it| it.certificate(path)) != Some(""));
         let purpose = Purpose {

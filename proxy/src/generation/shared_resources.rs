@@ -204,6 +204,7 @@ impl SharedResources {
             traces: Exporter::open(&config.traces, &self.exporters, traces)?,
             acme: AcmePlan::from_config(config)
                 .map(|plan| Arc::new(plan.with_interim(config, &site_certificates))),
+            own_ca: Arc::new(crate::own_ca::Plan::new(config, &site_certificates)),
             certificates,
             kept_sources: Vec::new(),
             history,

@@ -22,6 +22,8 @@ pub(crate) struct AcmeMetrics {
     /// By the URL of the CA's directory.
     accounts: Mutex<BTreeMap<Box<str>, AccountState>>,
     unmet_preconditions: Mutex<Vec<Finding>>,
+    /// The failing renewals by the engines' own CA.
+    own_ca: Mutex<Vec<Finding>>,
 }
 
 #[derive(Default)]
@@ -45,6 +47,8 @@ struct Orders {
     missing_names: Vec<Box<str>>,
     next: Option<SystemTime>,
     is_revoked: bool,
+    /// Why the certificate is not shared with the other proxies.
+    sharing_failure: Option<String>,
     succeeded: u64,
     failed: u64,
 }
@@ -74,6 +78,17 @@ impl AcmeMetrics {
         self.sites().entry(site.into()).or_default().failure = failure;
     }
 
+    /// Returns whether the value has changed.
+    pub(crate) fn set_sharing_failure(&self, site: &str, failure: Option<String>) -> bool {
+        let mut sites = self.sites();
+        let known = &mut sites.entry(site.into()).or_default().sharing_failure;
+        std::mem::replace(known, failure) != *known
+    }
+
+    pub(crate) fn is_sharing_failing(&self, site: &str) -> bool {
+        self.sites().get(site).is_some_and(|orders| orders.sharing_failure.is_some())
+    }
+
     pub(crate) fn next_attempt(&self, site: &str) -> Option<SystemTime> {
         self.sites().get(site)?.next
     }
@@ -97,10 +112,20 @@ impl AcmeMetrics {
         });
         let revoked = sites.iter().filter(|(_, orders)| orders.is_revoked).take(limit);
         let revoked = revoked.map(|(site, _)| Finding::revoked(site));
+        let unshared = sites.iter().filter_map(|(site, orders)| {
+            let cause =
+                format!("its certificate is not shared: {}", orders.sharing_failure.as_ref()?);
+            Some(Finding {
+                remedy: "see \"Several proxies\" in docs/acme-reference.md",
+                ..Finding::warning(Kind::RenewalFailing, &**site, cause)
+            })
+        });
+        let failing = failing.chain(unshared.take(limit));
         let accounts = self.accounts();
         let caa = accounts.values().flat_map(|it| &it.caa).take(limit).cloned();
         let ari = accounts.values().filter_map(|it| it.ari.clone());
-        let unmet = lock(&self.unmet_preconditions).clone();
+        let mut unmet = lock(&self.unmet_preconditions).clone();
+        unmet.extend(lock(&self.own_ca).iter().take(limit).cloned());
         failing.chain(revoked).chain(account).chain(caa).chain(ari).chain(unmet).collect()
     }
 
@@ -148,6 +173,10 @@ impl AcmeMetrics {
 
     pub(crate) fn set_unmet_preconditions(&self, findings: Vec<Finding>) {
         *lock(&self.unmet_preconditions) = findings;
+    }
+
+    pub(crate) fn set_own_ca_findings(&self, findings: Vec<Finding>) {
+        *lock(&self.own_ca) = findings;
     }
 
     pub(crate) fn remove_account(&self, directory: &str) {

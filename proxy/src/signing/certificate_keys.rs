@@ -54,6 +54,9 @@ pub trait CertificateKeys: Send + Sync {
     /// Signs an ACME request with a restricted account key. Returns the signature in DER.
     fn sign_acme(&self, request: &SignAcme) -> Result<Vec<u8>, Error>;
 
+    /// Returns the latest renewal of a certificate from the engines' own CA. Both are in DER.
+    fn renew_certificate(&self, certificate: &[u8]) -> Result<Vec<u8>, Error>;
+
     /// Computes an HMAC with the secret key that has this label; `None` if there is no such key.
     fn authenticate(
         &self,

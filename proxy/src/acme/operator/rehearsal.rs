@@ -95,7 +95,7 @@ impl Rehearsal {
         }
         // The key is deleted with its session anyway.
         let _ = engines.delete(key.info.id);
-        let chain = check_issued(&issued?, &key, &self.hosts)?;
+        let chain = check_issued(&issued?, &key.spki, &self.hosts)?;
         if let Some(current) = self.current.filter(|_| settings.directory == configured) {
             let history = History::read_only(&settings.state_dir);
             check_replacement(&chain, &current, &history, &*engines)?;

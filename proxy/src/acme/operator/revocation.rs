@@ -11,7 +11,7 @@ use crate::acme::renew_now::{RenewError, Request, ordering_site};
 use crate::acme::state::SiteFiles;
 use crate::acme::storage::parse_chain;
 use crate::acme::warnings::sites_of;
-use crate::acme::{renewal, revoked, site_key};
+use crate::acme::{renewal, revoked, shared, site_key};
 use crate::certs::chain::Chain;
 use crate::certs::directory::file_name;
 use crate::certs::files::pem_files;
@@ -97,6 +97,9 @@ fn replace(
     let send = |name| Request::send(config, name, || Ok::<_, RenewError>(keys.objects()));
     let requests: Vec<_> = ordered.iter().map(|name| (name, send(name))).collect();
     revoked::mark(&config.acme.state_dir, chain.leaf())?;
+    if let Some(Err(error)) = keys.objects().map(|objects| shared::mark_revoked(&objects, chain)) {
+        lines.push(format!("warning: other proxies may still have it; run this again: {error}"));
+    }
     for (name, request) in requests {
         lines.push(match request.and_then(|request| request.wait()) {
             Ok(not_after) => format!("{name}: renewed until {}", not_after.date()),

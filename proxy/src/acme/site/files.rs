@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use keycore_files::FileStamp;
+use keycore_wire::GivenLabel;
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -11,9 +12,10 @@ use super::{
 };
 use crate::acme::error::AcmeError;
 use crate::acme::order_params::OrderParams;
+use crate::acme::shared::Entry;
 use crate::acme::state::{Progress, SiteFiles};
 use crate::acme::storage::Storage;
-use crate::acme::{adoption, file_poll_interval, random_fraction, with_file};
+use crate::acme::{adoption, file_poll_interval, random_fraction};
 use crate::certs::retained::RetainedChain;
 
 /// Maximum time between checks of the system clock, which may be adjusted.
@@ -26,6 +28,8 @@ struct Triggers {
     files: Option<[Option<FileStamp>; 2]>,
     /// The same for the site whose wildcard covers this one.
     wildcard: Option<[Option<FileStamp>; 2]>,
+    /// The version of the object that the proxies share.
+    shared: Option<u64>,
     lacks_key: bool,
     has_rotated_key: bool,
     has_plain_listener: bool,
@@ -45,7 +49,7 @@ impl AcmeClient {
             adoption::adopt(files, &interim, &hosts, &order_params, &protected)
         };
         let site = &*site.name;
-        match with_files(files, adopt).await {
+        match files.run(adopt).await {
             Ok(true) => tracing::info!(site, "using a stored certificate that has all its names"),
             Ok(false) => {}
             Err(error) => {
@@ -57,6 +61,7 @@ impl AcmeClient {
     /// Orders and renews the site's certificate, until the task is aborted.
     pub(in crate::acme) async fn renew_loop(self: Arc<Self>, site: AcmeSite) {
         let Storage::Files(files) = &site.storage else { return };
+        let label = self.shared_certificate(&site).map(|shared| shared.label);
         let mut schedule = Schedule::new();
         // The state after the last attempt, in case the progress file can't be written or read.
         let mut cached = Progress::default();
@@ -64,7 +69,7 @@ impl AcmeClient {
         let mut has_recovered = false;
         loop {
             self.classical_settled(&site).await;
-            let triggers = self.triggers(&site, files).await;
+            let triggers = self.triggers(&site, files, label.as_ref()).await;
             if follows_wildcard(&site, files).await {
                 self.metrics.clear_failure(&site.name);
                 let _ = timeout(MAX_SLEEP, self.changed(&site, files, &triggers)).await;
@@ -79,9 +84,23 @@ impl AcmeClient {
             {
                 progress.not_before = 0;
             }
-            take_request(files, &mut progress).await;
+            if take_request(files, &mut progress).await {
+                cached.clear_failures();
+            }
+            // If the object can't be read, an attempt reports that.
+            let shared = self.exchange(&site, files, &mut progress).await;
+            let needs_exchange = shared.is_err() || self.metrics.is_sharing_failing(&site.name);
+            let max_sleep = if needs_exchange { self.settings.retry } else { MAX_SLEEP };
+            let entry = shared.as_ref().cloned().unwrap_or_default();
+            let is_inherited = self.inherit_backoff(&site, &entry, &mut progress).await;
             let NextOrder { is_due, wait } =
                 self.next_order(&site, &mut progress, &mut schedule).await;
+            let claim_wait = self.claim_wait(&entry, &progress, &mut schedule);
+            let wait = wait.max(claim_wait);
+            // `check` reads the failure from the file, and `renew` waits for its request there.
+            if is_due && (is_inherited || (progress.is_forced && !claim_wait.is_zero())) {
+                self.save(&site, files, &mut progress).await;
+            }
             self.metrics.set_next_attempt(&site.name, SystemTime::now() + wait);
             if !is_due {
                 // Another proxy has succeeded, or the reason for the order is gone.
@@ -100,7 +119,7 @@ impl AcmeClient {
                 let changed = self.changed(&site, files, &triggers);
                 let failure = outage.as_ref().filter(|_| is_due && progress.failures > 0);
                 has_recovered = tokio::select! {
-                    _ = timeout(wait.min(MAX_SLEEP), changed) => false,
+                    _ = timeout(wait.min(max_sleep).min(MAX_SLEEP), changed) => false,
                     () = Box::pin(self.outage_ended(&site, failure)) => true,
                 };
                 continue;
@@ -109,7 +128,7 @@ impl AcmeClient {
             if !self.is_classical_settled(&site).await {
                 continue;
             }
-            let failure = self.attempt(&site, &mut progress, &mut schedule).await;
+            let failure = self.attempt(&site, shared, &mut progress, &mut schedule).await;
             drop(permit);
             outage = match failure {
                 Some(failure) => self.is_outage(&site, &failure).await.then_some(failure),
@@ -119,16 +138,17 @@ impl AcmeClient {
         }
     }
 
-    /// Orders a certificate, unless another proxy is doing so or just did. Returns the failure
-    /// that has started a backoff, if any.
+    /// Orders a certificate, unless another proxy is doing so or just did. `shared` is the object on
+    /// which that decision rests. Returns the failure that has started a backoff, if any.
     pub(in crate::acme) async fn attempt(
         &self,
         site: &AcmeSite,
+        shared: Result<Entry, AcmeError>,
         progress: &mut Progress,
         schedule: &mut Schedule,
     ) -> Option<AcmeError> {
         let Storage::Files(files) = &site.storage else { return None };
-        let _lock = match with_files(files, SiteFiles::lock).await {
+        let _lock = match files.run(SiteFiles::lock).await {
             Ok(Some(lock)) => lock,
             Ok(None) => {
                 tracing::debug!(site = &*site.name, "another process is ordering the certificate");
@@ -149,12 +169,21 @@ impl AcmeClient {
             return None;
         }
         // A certificate that can't be stored would still count against the CA's rate limits.
-        let has_space = with_files(files, SiteFiles::check_space).await;
+        let has_space = files.run(SiteFiles::check_space).await;
         if let Err(failure) = has_space.and(self.https.tls().await) {
             self.fail_unprepared(site, progress, failure).await;
             return None;
         }
-        let failure = self.order_with_timeout(site, progress, schedule).await.err();
+        let shared = match shared {
+            Ok(shared) => shared,
+            Err(failure) => {
+                return self
+                    .finish_attempt(site, progress, SystemTime::now(), Err(failure))
+                    .await
+                    .err();
+            }
+        };
+        let failure = self.order_with_claim(site, &shared, progress, schedule).await?.err();
         if failure.is_none() {
             (schedule.fraction, schedule.window) = (random_fraction(), None);
             schedule.has_applied_settings = true;
@@ -178,23 +207,33 @@ impl AcmeClient {
         if progress.failures > 0 || progress.failure.is_some() {
             progress.clear_failures();
         }
-        if let Ok(Some(_lock)) = with_files(files, SiteFiles::lock).await
+        self.save(site, files, progress).await;
+    }
+
+    async fn save(&self, site: &AcmeSite, files: &SiteFiles, progress: &mut Progress) {
+        if let Ok(Some(_lock)) = files.run(SiteFiles::lock).await
             && let Err(error) = self.write(site, progress).await
         {
             tracing::debug!(site = &*site.name, %error, "can't save the state of an order");
         }
     }
 
-    async fn triggers(&self, site: &AcmeSite, files: &SiteFiles) -> Triggers {
-        let files = with_files(files, |files| Ok(files.stamps())).await.ok();
+    async fn triggers(
+        &self,
+        site: &AcmeSite,
+        files: &SiteFiles,
+        label: Option<&GivenLabel>,
+    ) -> Triggers {
+        let files = files.run(|files| Ok(files.stamps())).await.ok();
         let wildcard = match &site.wildcard {
-            Some(source) => with_files(source, |source| Ok(source.stamps())).await.ok(),
+            Some(source) => source.run(|source| Ok(source.stamps())).await.ok(),
             None => None,
         };
         let observed = self.observed.borrow();
         Triggers {
             files,
             wildcard,
+            shared: label.and_then(|label| self.shared_versions.get(label)),
             lacks_key: observed.without_key.contains(&site.name),
             has_rotated_key: observed.with_rotated_key.contains(&site.name),
             has_plain_listener: observed.has_plain_listener,
@@ -203,10 +242,11 @@ impl AcmeClient {
 
     /// Returns when the site's triggers differ from `before`.
     async fn changed(&self, site: &AcmeSite, files: &SiteFiles, before: &Triggers) {
+        let label = self.shared_certificate(site).map(|shared| shared.label);
         loop {
             let interval = file_poll_interval(self.observed.borrow().site_count);
             sleep(interval).await;
-            if self.triggers(site, files).await != *before {
+            if self.triggers(site, files, label.as_ref()).await != *before {
                 return;
             }
         }
@@ -219,7 +259,7 @@ async fn follows_wildcard(site: &AcmeSite, files: &SiteFiles) -> bool {
     let hosts = site.hosts.clone();
     let followed = match &site.classical {
         Some(classical) => post_quantum::follow_wildcard(classical, files, source).await,
-        None => with_files(files, move |files| adoption::follow(files, &source, &hosts)).await,
+        None => files.run(move |files| adoption::follow(files, &source, &hosts)).await,
     };
     followed.unwrap_or_else(|error| {
         tracing::warn!(site = &*site.name, %error, "can't copy the wildcard certificate");
@@ -228,7 +268,8 @@ async fn follows_wildcard(site: &AcmeSite, files: &SiteFiles) -> bool {
 }
 
 /// Accepts a new request of `hsm-proxy renew`, or removes the file of one that `progress` has.
-async fn take_request(files: &SiteFiles, progress: &mut Progress) {
+/// Returns whether there was a new one.
+async fn take_request(files: &SiteFiles, progress: &mut Progress) -> bool {
     let accepted = progress.request.clone();
     let take = move |files: &SiteFiles| {
         let request = files.request();
@@ -239,15 +280,7 @@ async fn take_request(files: &SiteFiles, progress: &mut Progress) {
         }
         Ok(request)
     };
-    if let Ok(Some(request)) = with_files(files, take).await {
-        progress.accept(request);
-    }
-}
-
-async fn with_files<T: Send + 'static>(
-    files: &SiteFiles,
-    work: impl FnOnce(&SiteFiles) -> Result<T, AcmeError> + Send + 'static,
-) -> Result<T, AcmeError> {
-    let owned = files.clone();
-    with_file(&files.certificate, move || work(&owned)).await
+    let Ok(Some(request)) = files.run(take).await else { return false };
+    progress.accept(request);
+    true
 }

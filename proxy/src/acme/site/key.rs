@@ -7,7 +7,7 @@ use keycore_client::Error;
 use keycore_wire::{Attribute, Attributes, KeyInfo, KeyTemplate, PublicKeyReply, RefusalCode};
 
 use super::{AcmeClient, AcmeSite};
-use crate::acme::error::AcmeError;
+use crate::acme::error::{AcmeError, is_read_only};
 use crate::acme::site_key::{self, KeyChoice, SiteKey};
 use crate::acme::{on_blocking_thread, renewal};
 use crate::signing::CertificateKeys;
@@ -124,10 +124,12 @@ fn obtain(
 }
 
 /// Whether a failed rotation may leave the old key usable, and may fail again: the clock is wrong,
-/// or a device is full, fails or can't generate a suitable key.
+/// the shared store is missing, or a device is full, fails or can't generate a suitable key.
 fn prevents_only_rotation(error: &Error, occasion: Occasion) -> bool {
     use RefusalCode::{ClockOff, InvalidKey, KeyNotSuitable, LimitReached, MechanismNotOffered};
     match error {
+        // A short outage of the shared store should not cost the rotation.
+        _ if is_read_only(error) => occasion != Occasion::FirstAttempt,
         Error::Refused(refusal) => {
             refusal.is_device_unavailable()
                 || matches!(

@@ -66,6 +66,7 @@ impl AcmeClient {
             directory: DirectoryCache::default(),
             keys: Arc::clone(&self.keys),
             objects: self.objects.clone(),
+            shared_versions: Arc::clone(&self.shared_versions),
             challenges: Arc::clone(&self.challenges),
             metrics: Arc::clone(&self.metrics),
             order_permits: Semaphore::new(1),

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use super::keys::MemoryKeys;
 use super::mock_ca::{CaRequest, CaResponse, GoodCa, MockCa};
 use crate::acme::directory::DirectoryCache;
+use crate::acme::shared::Entry;
 use crate::acme::site::{ATTEMPT_TIMEOUT, AcmeClient, AcmeSite, Schedule};
 use crate::acme::state::Progress;
 use crate::challenges::Challenges;
@@ -78,6 +79,7 @@ impl Fixture {
             directory: DirectoryCache::default(),
             keys: Arc::clone(&keys) as Arc<dyn CertificateKeys>,
             objects: None,
+            shared_versions: Arc::default(),
             challenges: Arc::new(Challenges::default()),
             metrics: Arc::new(AcmeMetrics::default()),
             order_permits: Semaphore::new(1),
@@ -134,7 +136,12 @@ impl Fixture {
     /// Makes an attempt, and returns the lines that it logs.
     pub(super) async fn attempt(&mut self) -> Vec<String> {
         let log = crate::log_capture::LogCapture::start();
-        let attempt = self.client.attempt(&self.site, &mut self.progress, &mut self.schedule);
+        let attempt = self.client.attempt(
+            &self.site,
+            Ok(Entry::default()),
+            &mut self.progress,
+            &mut self.schedule,
+        );
         timeout(TEST_TIMEOUT, attempt).await.expect("the attempt timed out");
         log.text().lines().map(str::to_owned).collect()
     }

@@ -109,3 +109,17 @@ async fn an_imported_account_key_is_used_with_a_warning() {
         assert!(!lines.iter().any(|line| line.contains("acme.account-key")), "{lines:#?}");
     }
 }
+
+#[tokio::test]
+async fn without_the_shared_store_the_retry_uses_the_old_key_and_http_01() {
+    let mut fixture = Fixture::new(|_, _| None).await;
+    fixture.client.observed.send_modify(|it| it.has_plain_listener = true);
+    fixture.client.open_account(false).await.unwrap();
+    fixture.keys.is_read_only.store(true, Ordering::Relaxed);
+    for _ in 0..2 {
+        fixture.attempt().await;
+        assert_eq!(fixture.certificate(), fixture.before);
+    }
+    let lines = fixture.attempt().await;
+    assert_ne!(fixture.certificate(), fixture.before, "{lines:#?}");
+}

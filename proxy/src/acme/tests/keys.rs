@@ -29,6 +29,8 @@ pub(super) struct MemoryKeys {
     generated: AtomicUsize,
     /// Whether rotations are refused, as by an engine whose clock is off.
     pub(super) clock_off: AtomicBool,
+    /// Whether all changes are refused, as without the shared store.
+    pub(super) is_read_only: AtomicBool,
     /// Whether new keys are generated in a device.
     pub(super) is_bound: AtomicBool,
     /// The refusal of a device that lacks P-384.
@@ -38,6 +40,13 @@ pub(super) struct MemoryKeys {
 impl MemoryKeys {
     fn keys(&self) -> MutexGuard<'_, Vec<(KeyPair, PublicKeyReply)>> {
         self.keys.lock().unwrap()
+    }
+
+    fn check_writable(&self) -> Result<(), Error> {
+        if self.is_read_only.load(Ordering::Relaxed) {
+            return Err(Error::Refused(Refusal::new(RefusalCode::ReadOnly, "no shared store")));
+        }
+        Ok(())
     }
 
     /// Returns the labels of all keys.
@@ -88,6 +97,7 @@ impl CertificateKeys for MemoryKeys {
         algorithm: KeyAlgorithm,
         template: KeyTemplate,
     ) -> Result<PublicKeyReply, Error> {
+        self.check_writable()?;
         let signature = match algorithm {
             KeyAlgorithm::P256 => &rcgen::PKCS_ECDSA_P256_SHA256,
             KeyAlgorithm::P384 => match self.p384_refusal.get() {
@@ -123,6 +133,7 @@ impl CertificateKeys for MemoryKeys {
     }
 
     fn rotate(&self, key: KeyId, grace: Duration) -> Result<PublicKeyReply, Error> {
+        self.check_writable()?;
         if self.clock_off.load(Ordering::Relaxed) {
             return Err(Error::Refused(Refusal::new(RefusalCode::ClockOff, "the clock is off")));
         }
@@ -178,6 +189,10 @@ impl CertificateKeys for MemoryKeys {
         let key = self.keys().iter().find(|(_, it)| it.info.id == request.key).unwrap().1.clone();
         let message = request.signing_input(&AcmeJwk::from_spki(&key.spki).unwrap()).unwrap();
         self.sign(request.key, key.info.algorithm.schemes()[0], message.as_bytes())
+    }
+
+    fn renew_certificate(&self, _: &[u8]) -> Result<Vec<u8>, Error> {
+        unreachable!("ACME does not use the engines' CA")
     }
 
     fn challenge_key(&self, key: &PublicKeyReply) -> Arc<dyn SigningKey> {

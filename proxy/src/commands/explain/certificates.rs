@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::certs::chain::Chain;
+use crate::certs::renewed;
 use crate::certs::trust_anchor::{Audience, TrustAnchor};
 use crate::config::{Config, SiteSettings};
 
@@ -10,7 +11,7 @@ use crate::config::{Config, SiteSettings};
 pub(super) fn describe(config: &Config, site: &SiteSettings) -> Vec<String> {
     let mut lines = Vec::new();
     let mut usual = Vec::new();
-    for path in config.certificate_files(site) {
+    for path in renewed::certificate_files(config, site) {
         match Chain::load(&path) {
             Ok(chain) if chain.audience != Audience::Everyone => {
                 lines.push(negotiated(&path, &chain.audience));

@@ -169,6 +169,12 @@ impl Background {
             Arc::clone(challenges),
             Arc::clone(&metrics.acme),
         );
+        let renewals = crate::own_ca::run(
+            generation.clone(),
+            |generation| Arc::clone(&generation.own_ca),
+            Arc::clone(keys),
+            Arc::clone(&metrics.acme),
+        );
         let sealer = tickets.for_shared_limits();
         let limits = process::shared_limits::run(generation.clone(), sealer, Arc::clone(metrics));
         let control = proxy.control.take();
@@ -179,7 +185,8 @@ impl Background {
                 tokio::join!(follower.run(), store.run(reloader));
             }
         };
-        let maintenance = async move { tokio::join!(reopening, certificates, limits, following).0 };
+        let maintenance =
+            async move { tokio::join!(reopening, certificates, renewals, limits, following).0 };
         let attempt = Arc::new(Attempt::default());
         let old_processes = Arc::<OldProcesses>::default();
         let Some(watched) = proxy.watched.take() else {

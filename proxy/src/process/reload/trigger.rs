@@ -18,6 +18,7 @@ use super::request::Requests;
 use super::sources::Sources;
 use super::{Attempt, Reloader};
 use crate::certs::health::Problem;
+use crate::certs::renewed;
 use crate::config::Config;
 use crate::file_loader::Effect;
 use crate::generation::StartError;
@@ -446,7 +447,10 @@ pub(super) fn paths(config: &Config) -> Vec<PathBuf> {
     let route_pages = config.route_rules.iter().filter_map(|rule| rule.error_pages.as_deref());
     let pages: BTreeSet<&Path> = site_pages.chain(route_pages).collect();
     let pages = pages.into_iter().flat_map(page_files);
-    let named: BTreeSet<_> = config.files().chain(pages).collect();
+    let mut named: BTreeSet<_> = config.files().chain(pages).collect();
+    if config.sites.iter().any(|site| !site.cert.files().is_empty()) {
+        named.insert(renewed::directory(config));
+    }
     // The files in these directories are read on demand.
     let mut directories = files::roots(config);
     directories.extend(config.sites.iter().filter_map(|site| site.cert.directory()));

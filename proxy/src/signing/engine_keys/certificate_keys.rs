@@ -10,7 +10,7 @@ use keycore_sync::lock;
 use keycore_wire::{
     CreateKey, DeleteKey, FindKey, GenerateKey, Hash, IdempotencyKey, KeyAlgorithm, KeyId, KeyInfo,
     KeyLabel, KeySelector, KeyTemplate, Operation, PublicKey, PublicKeyReply, RefusalCode,
-    RotateKey, Sign, SignAcme, SignData, SignMechanism, SpkiSha256,
+    RenewCertificate, RotateKey, Sign, SignAcme, SignData, SignMechanism, SpkiSha256,
 };
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::sign::{Signer, SigningKey};
@@ -133,6 +133,10 @@ impl CertificateKeys for EngineCertificateKeys {
 
     fn sign_acme(&self, request: &SignAcme) -> Result<Vec<u8>, Error> {
         Ok(self.call(request)?.bytes)
+    }
+
+    fn renew_certificate(&self, certificate: &[u8]) -> Result<Vec<u8>, Error> {
+        Ok(self.call(&RenewCertificate { certificate: certificate.to_vec() })?.der)
     }
 
     fn authenticate(

@@ -241,12 +241,7 @@ fn the_guide_leads_through_setup_removal_and_restore() {
     let key_machines = json!([{ "address": "keys.example.org", "state": "alone" }]);
     assert_eq!(list, json!({ "key_machines": key_machines, "proxies": ["web1", "web2"] }));
 
-    let day_400 = "[Service]\nEnvironment=FAKETIME=+400d FAKETIME_DONT_FAKE_MONOTONIC=1 \
-                   LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1\n";
-    for machine in [&new, web1, web2] {
-        write(machine, "/etc/systemd/system/service.d/clock.conf", day_400);
-        machine.reboot();
-    }
+    shift_clocks(&[&new, web1, web2], 400);
     await_sites();
     let date = new.run("date -u -d +400days +%Y-%m-%d").success();
     for machine in [&new, web1, web2] {
@@ -440,8 +435,9 @@ fn run_with_a_kill_after_each_step(machine: &Machine, line: &str, result: &str) 
 }
 
 #[test]
-#[ignore = "slow; needs privileged, systemd, iproute2, python3"]
-fn a_single_machine_becomes_a_key_machine() {
+#[ignore = "slow; needs privileged, systemd, iproute2, python3, faketime"]
+fn a_single_machine_becomes_a_key_machine_and_own_ca_sites_stay_valid_for_years() {
+    tool::require("faketime");
     let keys = &machine();
     write(keys, ANSWERS, &documented_answers());
     keys.run(SETUP).success();
@@ -461,6 +457,39 @@ fn a_single_machine_becomes_a_key_machine() {
     write(web, ANSWERS, "nginx = '/etc/old.conf'\n");
     web.run(&format!("{SETUP} --join web1.join")).success();
     assert_served(web, "/etc/shop.pem", "shop.example.org:443");
+
+    copy(keys, "/root/hsm-ca.password", web);
+    copy(keys, OWN_CA, web);
+    write(web, ANSWERS, &documented_answers().replace("www.", "own."));
+    let lines = assert_fails(&web.run(SETUP), 73, "has no site own.example.org");
+    write(web, PROXY, &format!("{}\n{lines}", read(web, PROXY)));
+    web.run(&format!("{SETUP} && rm /root/hsm-ca.password")).success();
+    // The first renewal is due, and the second certificate has long expired on the last day.
+    for days in [300, 1100] {
+        shift_clocks(&[keys, web], days);
+        for (machine, host) in [(keys, "www.example.org"), (web, "own.example.org")] {
+            let time = format!("$(date -d '+{days} days +300 days' +%s)");
+            await_success(
+                machine,
+                &format!(
+                    "openssl s_client -connect 127.0.0.1:443 -servername {host} -verify_hostname {host} \
+                 -CAfile {OWN_CA} -attime {time} -verify_return_error </dev/null"
+                ),
+            );
+        }
+    }
+}
+
+/// Restarts the machines, with services whose clocks are ahead.
+fn shift_clocks(machines: &[&Machine], days: u32) {
+    let settings = format!(
+        "[Service]\nEnvironment=FAKETIME=+{days}d FAKETIME_DONT_FAKE_MONOTONIC=1 \
+         LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1\n"
+    );
+    for machine in machines {
+        write(machine, "/etc/systemd/system/service.d/clock.conf", &settings);
+        machine.reboot();
+    }
 }
 
 #[test]

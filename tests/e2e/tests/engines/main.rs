@@ -22,5 +22,6 @@ mod proposals;
 mod released_data;
 mod remote;
 mod replicas;
+mod site_ca;
 mod trust_anchor;
 mod unseal;

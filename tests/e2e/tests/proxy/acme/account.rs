@@ -73,6 +73,15 @@ impl Fixture {
         run(self.stack.hsm_as("web").current_dir(self.path("")).args(line.split(' '))).success()
     }
 
+    /// Deletes `state-dir` and the copies in the engines, so that the next start places an order.
+    fn forget_certificates(&self) {
+        _ = std::fs::remove_dir_all(self.path("acme"));
+        let objects = self.hsm("object list");
+        for label in objects.split(['"', ' ']).filter(|it| it.starts_with("acme-certificate:")) {
+            self.hsm(&format!("object delete {label} --yes"));
+        }
+    }
+
     fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }

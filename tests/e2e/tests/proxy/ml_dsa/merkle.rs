@@ -3,6 +3,7 @@
 mod acme_server;
 mod client;
 mod issuer;
+mod sharing;
 mod verifiers;
 
 use std::fs;

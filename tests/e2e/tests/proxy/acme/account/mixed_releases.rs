@@ -24,7 +24,7 @@ impl Fixture {
 
     /// Has a proxy replace the certificate, after which the CA must have this many accounts.
     fn order_with(&self, programs: &Path, accounts: usize, step: &str) {
-        _ = fs::remove_dir_all(self.path("acme"));
+        self.forget_certificates();
         let mut command = Command::new(programs.join("hsm-proxy"));
         command.args(["run", "--config"]).arg(self.path("proxy.toml"));
         let _proxy =

@@ -20,7 +20,7 @@ impl Fixture {
 
     /// Orders with one fault after `step` requests. Returns false if the order has fewer.
     fn order_with_fault(&mut self, step: usize, kind: usize) -> bool {
-        _ = fs::remove_dir_all(self.path("acme"));
+        self.forget_certificates();
         let before = self.issued();
         let mut planned = self.relay.fault.lock().unwrap();
         self.proxy.start();

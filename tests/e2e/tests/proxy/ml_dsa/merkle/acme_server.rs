@@ -4,6 +4,7 @@
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fs, thread};
@@ -28,6 +29,10 @@ pub(super) struct State {
     pub(super) merkle: MerkleIssuer,
     classical: Issuer<'static, KeyPair>,
     orders: Mutex<Vec<Order>>,
+    /// The number of certificates after which new orders are refused.
+    limit: AtomicUsize,
+    /// Whether finalized orders remain `processing`.
+    is_withholding: AtomicBool,
 }
 
 #[derive(Default)]
@@ -35,6 +40,7 @@ struct Order {
     names: Vec<String>,
     is_merkle: bool,
     is_challenged: bool,
+    is_downloaded: bool,
     certificate: Option<Vec<u8>>,
 }
 
@@ -71,6 +77,8 @@ impl AcmeServer {
             merkle: MerkleIssuer::new(format),
             classical: Issuer::new(parameters, key),
             orders: Mutex::default(),
+            limit: AtomicUsize::new(usize::MAX),
+            is_withholding: AtomicBool::new(false),
         });
         let weak = Arc::downgrade(&state);
         thread::spawn(move || {
@@ -92,6 +100,20 @@ impl AcmeServer {
              dns-resolvers = ['{}']\npost-quantum-profile = 'mtc'\n",
             self.state.base, self.address
         )
+    }
+
+    pub(super) fn limit_certificates(&self, limit: usize) {
+        self.state.limit.store(limit, Relaxed);
+    }
+
+    pub(super) fn withhold(&self, is_withholding: bool) {
+        self.state.is_withholding.store(is_withholding, Relaxed);
+    }
+
+    /// Whether a certificate is issued, but not downloaded.
+    pub(super) fn is_withholding_one(&self) -> bool {
+        let orders = self.state.orders.lock().unwrap();
+        orders.iter().any(|it| it.certificate.is_some() && !it.is_downloaded)
     }
 
     /// Returns the number of classical and of post-quantum orders for a name.
@@ -149,6 +171,10 @@ impl State {
                 let names = names.map(|it| it["value"].as_str().unwrap().to_owned()).collect();
                 let is_merkle = payload["profile"] == "mtc";
                 orders.push(Order { names, is_merkle, ..Order::default() });
+                let issued = orders.iter().filter(|it| it.certificate.is_some()).count();
+                if issued >= self.limit.load(Relaxed) {
+                    return Response::problem(429, "rateLimited");
+                }
             }
             _ => {}
         }
@@ -163,6 +189,7 @@ impl State {
             ("finalize", _) => order.certificate = Some(self.issue(order, payload, fault)),
             ("certificate", "garbage") => return Response::text("<html>".to_owned()),
             ("certificate", _) => {
+                order.is_downloaded = true;
                 let has_properties = order.is_merkle && wants_properties;
                 let first = if has_properties { properties(CA_ID) } else { String::new() };
                 let leaf = pem("CERTIFICATE", order.certificate.as_ref().unwrap());
@@ -185,7 +212,7 @@ impl State {
             }));
         }
         let status = match order.certificate {
-            Some(_) if fault == "processing" => "processing",
+            Some(_) if fault == "processing" || self.is_withholding.load(Relaxed) => "processing",
             Some(_) => "valid",
             None if is_authorized => "ready",
             None => "pending",
