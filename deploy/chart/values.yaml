@@ -19,7 +19,7 @@ sites: {}
 #    settings: {}     # additional [[site]] keys, such as hsts
 
 privateCa:
-  # Its certificates are valid for 820 days, and renew themselves. Raise this number to replace them.
+  # Its certificates last 820 days, and renew themselves. Raise this number to replace them.
   serial: 1
 
 acme:

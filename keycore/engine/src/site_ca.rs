@@ -1,8 +1,8 @@
 //! Reads and writes the records of the sites' CA for a renewal. `hsm cert` keeps these records, and
 //! `docs/internals/store-format.md` has their format.
 //!
-//! The record of the original certificate holds its latest renewal. So a certificate has one line of
-//! successors, however many clients ask, and a revocation ends that line.
+//! The record of the original certificate holds its latest renewal. So a certificate has one line
+//! of successors, however many clients ask, and a revocation ends that line.
 
 use std::collections::BTreeMap;
 

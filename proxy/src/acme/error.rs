@@ -180,7 +180,8 @@ const MAX_STORED_LEN: usize = MAX_DETAIL_LEN + 500;
 /// Whether the engines can sign, but not store a change.
 pub(super) fn is_read_only(error: &keycore_client::Error) -> bool {
     use keycore_wire::RefusalCode::{ReadOnly, StoreUnavailable};
-    matches!(error, keycore_client::Error::Refused(it) if matches!(it.code, ReadOnly | StoreUnavailable))
+    let keycore_client::Error::Refused(refusal) = error else { return false };
+    matches!(refusal.code, ReadOnly | StoreUnavailable)
 }
 
 impl AcmeError {

@@ -138,8 +138,8 @@ impl AcmeClient {
         }
     }
 
-    /// Orders a certificate, unless another proxy is doing so or just did. `shared` is the object on
-    /// which that decision rests. Returns the failure that has started a backoff, if any.
+    /// Orders a certificate, unless another proxy is doing so or just did. `shared` is the object
+    /// on which that decision rests. Returns the failure that has started a backoff, if any.
     pub(in crate::acme) async fn attempt(
         &self,
         site: &AcmeSite,

@@ -472,8 +472,9 @@ fn a_single_machine_becomes_a_key_machine_and_own_ca_sites_stay_valid_for_years(
             await_success(
                 machine,
                 &format!(
-                    "openssl s_client -connect 127.0.0.1:443 -servername {host} -verify_hostname {host} \
-                 -CAfile {OWN_CA} -attime {time} -verify_return_error </dev/null"
+                    "openssl s_client -connect 127.0.0.1:443 -servername {host} \
+                     -verify_hostname {host} -CAfile {OWN_CA} -attime {time} \
+                     -verify_return_error </dev/null"
                 ),
             );
         }
