@@ -159,7 +159,7 @@ fn the_documented_setup_works_and_reruns_keep_the_operators_edits() {
     assert_fails(&machine.run("runuser -u hsm-engine hsm key list"), 77, "nobody is logged in");
     assert_fails(&machine.run("hsm --user ca --peer key list"), 77, "has the peer uid");
     let certificates = machine.run("hsm-proxy certificates").success();
-    assert!(certificates.ends_with("/www.example.org.pem  manual\n"), "{certificates}");
+    assert!(certificates.contains("/www.example.org.pem  about 20"), "{certificates}");
     let enabled = machine.run("systemctl is-enabled hsm-engine hsm-proxy").success();
     assert_eq!(enabled, "enabled\nenabled\n");
     let secrets = machine.run("stat -c '%U %a' /etc/hsm-engine/unseal /root/*.password").success();

@@ -75,7 +75,7 @@ impl Fixture {
 
     /// Deletes `state-dir` and the copies in the engines, so that the next start places an order.
     fn forget_certificates(&self) {
-        _ = std::fs::remove_dir_all(self.path("acme"));
+        _ = fs::remove_dir_all(self.path("acme"));
         let objects = self.hsm("object list");
         for label in objects.split(['"', ' ']).filter(|it| it.starts_with("acme-certificate:")) {
             self.hsm(&format!("object delete {label} --yes"));
