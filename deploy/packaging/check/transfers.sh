@@ -1,4 +1,5 @@
 # A download and an upload of two minutes survive two upgrades of the packages.
+# shellcheck shell=bash source=/dev/null
 source /check/steps.sh
 architecture=$(dpkg --print-architecture)
 install_from() { dpkg --install "$1"/*_"$architecture.deb" >/dev/null; }
