@@ -46,13 +46,7 @@ impl Sslyze {
         let mut command = Command::new(&self.program);
         command.arg("--json_out").arg(&file).arg("--certinfo_ca_file").arg(deployment.ca());
         // The guidelines imply some checks; these are additional.
-        command.args([
-            "--early_data",
-            "--fallback",
-            "--reneg",
-            "--mozilla_config",
-            target.preset(),
-        ]);
+        command.args(["--early_data", "--fallback", "--reneg", "--tls_config", target.preset()]);
         command.arg(deployment.server(target)).stdin(Stdio::null());
         // sslyze also exits with an error if the guidelines are not met, so rely on its output.
         let output = command.output().map_err(|source| Error::Start {
