@@ -189,11 +189,21 @@ impl Unrevoke {
         connection.as_user(|engine| {
             let ca = self.authority.certificate(engine)?;
             let registry = Registry::new(&ca)?;
-            let found = registry.all(engine)?.remove(&serial).filter(|it| it.revoked_at.is_some());
+            let mut all = registry.all(engine)?;
+            let found = all.remove(&serial).filter(|it| it.revoked_at.is_some());
             let mut entry = found.ok_or(CliError::NotPerformed {
                 problem: "this CA has no record of that revocation",
                 advice: Some("see hsm cert list; if only a list has it, run hsm cert import-crl"),
             })?;
+            let mut warnings = Vec::new();
+            for other in registry.renewals(engine, &serial)? {
+                if all.get(&other).is_some_and(Entry::is_revoked) {
+                    warnings.push(format!(
+                        "{other} has the same original and stays revoked, so neither is renewed; \
+                         if that is not intended, unrevoke it too"
+                    ));
+                }
+            }
             entry.undone = true;
             registry.set(engine, &entry)?;
             let text = format!("undid the revocation of {serial} {}", entry.subject);
@@ -202,7 +212,7 @@ impl Unrevoke {
                  the replaced list has a graver reason for it, that command revokes it again and \
                  names it; then repeat both commands.",
             );
-            Ok(output.warnings(guard_own_key(engine.direct()?, &ca)))
+            Ok(output.warnings(warnings).warnings(guard_own_key(engine.direct()?, &ca)))
         })
     }
 }

@@ -73,9 +73,13 @@ impl Fixture {
         assert!(refusal.1.contains(reason), "{refusal:?}");
     }
 
-    fn change(&self, command: &str, certificate: &[u8]) {
+    /// Returns the command's notes and warnings.
+    fn change(&self, command: &str, certificate: &[u8]) -> String {
         let line = format!("cert {command} --serial {} {CA}", serial(certificate));
-        self.0.as_user("ca", &line).success();
+        let run = self.0.as_user("ca", &line);
+        let notes = run.stderr.clone();
+        run.success();
+        notes
     }
 }
 
@@ -116,7 +120,9 @@ fn a_certificate_has_one_line_of_renewals_which_a_revocation_ends() {
         for presented in [&old, &new] {
             fixture.assert_refused(presented, "has revoked");
         }
-        fixture.change("unrevoke", revoked);
+        let notes = fixture.change("unrevoke", revoked);
+        let warning = format!("{} has the same original and stays revoked", serial(&new));
+        assert_eq!(notes.contains(&warning), revoked == &old, "{notes}");
     }
     assert_eq!(fixture.renew(&old).unwrap(), new);
 }
