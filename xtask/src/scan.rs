@@ -87,7 +87,8 @@ struct Report {
 
 /// Findings that are not faults of the proxy: the scanner, the beginning of the `id`, and the
 /// reason.
-const ALLOWED: [(Scanner, &str, &str); 0] = [];
+const ALLOWED: [(Scanner, &str, &str); 1] =
+    [(Scanner::Sslyze, sslyze::MORE_ML_KEM, "the guidelines list only X25519MLKEM768")];
 
 /// The packages that a scan needs.
 const PACKAGES: [&str; 3] = ["hsm-proxy", "hsm-engine", "hsm-cli"];

@@ -14,6 +14,9 @@ use crate::tools::pypi;
 /// The package from PyPI.
 const VERSION: &str = "sslyze==7.1.0";
 
+/// The id of the finding that all groups beyond those of the guidelines use ML-KEM.
+pub(super) const MORE_ML_KEM: &str = "mozilla ml_kem_groups";
+
 pub(super) struct Sslyze {
     program: PathBuf,
     reports: PathBuf,
@@ -203,12 +206,22 @@ fn guidelines(text: &str) -> Result<Vec<Finding>, Error> {
         verdict.lines().filter_map(|line| line.trim().strip_prefix("* ")?.split_once(": "));
     let findings: Vec<_> = violations
         .map(|(id, finding)| Finding {
-            id: format!("mozilla {id}"),
+            id: if id == "tls_curves" && names_only_ml_kem(finding) {
+                MORE_ML_KEM.to_owned()
+            } else {
+                format!("mozilla {id}")
+            },
             severity: Severity::Medium,
             finding: finding.to_owned(),
         })
         .collect();
     if findings.is_empty() { Err(invalid()) } else { Ok(findings) }
+}
+
+/// The finding has each group's name in single quotes.
+fn names_only_ml_kem(finding: &str) -> bool {
+    let names: Vec<_> = finding.split('\'').skip(1).step_by(2).collect();
+    !names.is_empty() && names.iter().all(|name| name.contains("MLKEM"))
 }
 
 #[cfg(test)]
@@ -270,5 +283,11 @@ mod tests {
         assert_eq!((&*findings[1].id, &*findings[1].finding), ("mozilla ciphers", "one: two"));
         assert!(verdict("    localhost:1: ERROR - Scan did not run successfully.\n").is_err());
         assert!(guidelines("nothing").is_err());
+        for (groups, id) in
+            [("'MLKEM1024'", MORE_ML_KEM), ("'MLKEM1024', 'secp192r1'", "mozilla tls_curves")]
+        {
+            let text = format!("* tls_curves: TLS curves {{{groups}}} are supported.");
+            assert_eq!(verdict(&text).unwrap()[0].id, id);
+        }
     }
 }
