@@ -185,13 +185,12 @@ fn renew(
     directory: &Path,
     keys: &dyn CertificateKeys,
 ) -> Result<Option<OffsetDateTime>, RenewError> {
-    let load = |path: &Path| file_io::call(path, |path| Ok(Chain::load(path).ok())).ok().flatten();
     // A reload reports a file that can't be used.
-    let Some(original) = load(configured).filter(renewed::is_from_private_ca) else {
+    let Some(original) = renewed::load(configured).filter(renewed::is_from_private_ca) else {
         return Ok(None);
     };
     let path = renewed::file(directory, &original);
-    let stored = load(&path);
+    let stored = renewed::load(&path);
     let is_expected = stored.is_some() || renewed::has_own_issuer_name(&original);
     let leaf = match keys.renew_certificate(original.leaf()) {
         Ok(leaf) => leaf,

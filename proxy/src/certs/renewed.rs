@@ -27,7 +27,6 @@ pub(crate) fn certificate_files(config: &Config, site: &SiteSettings) -> Vec<Pat
     if !is_provided || file_io::call(&directory, Path::metadata).is_err() {
         return files;
     }
-    let load = |path: &Path| file_io::call(path, |path| Ok(Chain::load(path).ok())).ok().flatten();
     for path in files.iter_mut().filter(|path| !config.is_in_document(path)) {
         let Some(original) = load(path) else { continue };
         let renewed = file(&directory, &original);
@@ -36,6 +35,11 @@ pub(crate) fn certificate_files(config: &Config, site: &SiteSettings) -> Vec<Pat
         }
     }
     files
+}
+
+/// Returns the chain in `path`, if it is readable and valid. Blocks.
+pub(crate) fn load(path: &Path) -> Option<Chain> {
+    file_io::call(path, |path| Ok(Chain::load(path).ok())).ok().flatten()
 }
 
 /// Whether a private CA has issued the certificate. Only the engines know whether it is theirs.
