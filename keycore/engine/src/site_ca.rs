@@ -25,7 +25,7 @@ use crate::store::records::PublicKeyPart;
 use crate::store::user_index;
 use crate::{keys, objects};
 
-/// What the CA knows about a certificate and its renewals.
+/// The CA's records of a certificate and its renewals.
 pub(crate) struct Lineage {
     pub(crate) ca: PublicKeyPart,
     /// When the CA's own certificate expires, in Unix seconds.
